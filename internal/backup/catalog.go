@@ -2,8 +2,10 @@ package backup
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"maps"
+	"math"
 	"slices"
 	"time"
 )
@@ -15,16 +17,56 @@ type Catalog struct {
 	Access   []byte            `json:"access,omitempty"`
 	IsOpen   bool              `json:"open,omitempty"`
 	Settings map[string]string `json:"settings,omitempty"`
+	Peers    []Peer            `json:"links,omitempty"`
+}
+
+// Peer describes the link of a bucket to another cluster. Nothing restores a link from it: it serves to warn an operator before a
+// promotion or a rewind.
+type Peer struct {
+	Bucket string `json:"bucket"`
+	Name   string `json:"peer,omitempty"` // empty if the cluster has not reported it
+	// IncomingLag is the age, in seconds, of the oldest write of the peer that may not have arrived. It is 0 if that is unknown, as
+	// when the link is down.
+	IncomingLag int `json:"incoming_lag_seconds,omitempty"`
+}
+
+// UsualLag is the smallest [Peer.IncomingLag], which a healthy link does not exceed.
+const UsualLag = 5
+
+// RoundLag rounds a lag up to UsualLag times a power of two, so that a follower rarely has to store a new catalog for it.
+func RoundLag(seconds float64) int {
+	lag := UsualLag
+	for float64(lag) < min(seconds, math.MaxInt32/2) {
+		lag *= 2
+	}
+	return lag
+}
+
+// DescribePeer returns the peer's name for a message.
+func (p Peer) DescribePeer() string { return cmp.Or(p.Name, "another cluster") }
+
+// CombineLags returns the later peers, each with the worse of its two lags.
+func CombineLags(earlier, later []Peer) []Peer {
+	later = slices.Clone(later)
+	for i := range later {
+		p := &later[i]
+		for _, e := range earlier {
+			if e.Bucket == p.Bucket && e.Name == p.Name && p.IncomingLag != 0 && (e.IncomingLag == 0 || e.IncomingLag > p.IncomingLag) {
+				p.IncomingLag = e.IncomingLag
+			}
+		}
+	}
+	return later
 }
 
 // Catalog returns the backup's catalog.
 func (m *Manifest) Catalog() Catalog {
-	return Catalog{m.Buckets, m.Deletes, m.Access, m.IsOpen, m.Settings}
+	return Catalog{m.Buckets, m.Deletes, m.Access, m.IsOpen, m.Settings, m.Peers}
 }
 
 // SetCatalog replaces the backup's catalog.
 func (m *Manifest) SetCatalog(c Catalog) {
-	m.Buckets, m.Deletes, m.Access, m.IsOpen, m.Settings = c.Buckets, c.Deletes, c.Access, c.IsOpen, c.Settings
+	m.Buckets, m.Deletes, m.Access, m.IsOpen, m.Settings, m.Peers = c.Buckets, c.Deletes, c.Access, c.IsOpen, c.Settings, c.Peers
 }
 
 // CatalogTracker decides which catalog each restore point of a chain gets.
@@ -69,7 +111,8 @@ func (t *CatalogTracker) Advance(current Catalog, point *Segment) *Catalog {
 	}
 	sameBuckets := slices.EqualFunc(next.Buckets, t.stored.Buckets, func(a, b json.RawMessage) bool { return bytes.Equal(a, b) })
 	sameAccess := bytes.Equal(next.Access, t.stored.Access) && next.IsOpen == t.stored.IsOpen
-	if sameBuckets && maps.Equal(next.Deletes, t.stored.Deletes) && sameAccess && maps.Equal(next.Settings, t.stored.Settings) {
+	sameSettings := maps.Equal(next.Settings, t.stored.Settings) && slices.Equal(next.Peers, t.stored.Peers)
+	if sameBuckets && maps.Equal(next.Deletes, t.stored.Deletes) && sameAccess && sameSettings {
 		return nil
 	}
 	t.stored = next

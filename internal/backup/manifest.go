@@ -57,6 +57,8 @@ type Manifest struct {
 	IsOpen bool `json:"open,omitempty"`
 	// Settings holds the shared settings of the nodes, which a standby compares with its own. Releases before 0.6 omit them.
 	Settings map[string]string `json:"settings,omitempty"`
+	// Peers lists the links of the buckets. Releases before 0.7 omit it.
+	Peers []Peer `json:"links,omitempty"`
 	// IsUndoPoint marks the backup that a rewind takes before it writes. It holds a mistake, so only its ID selects it.
 	IsUndoPoint bool `json:"undo_point,omitempty"`
 }

@@ -283,7 +283,7 @@ func (s *Standby) publishPoint() {
 			st.point = nil
 			return
 		}
-		st.point = &Point{Position: m.at, AuthRequired: st.access.AuthRequired(), HasTokens: len(m.catalog.Access) > 0}
+		st.point = &Point{Position: m.at, AuthRequired: st.access.AuthRequired(), HasTokens: len(m.catalog.Access) > 0, Peers: m.catalog.Peers}
 		st.isCatchingUp, st.hadTokens = st.hasBacklog(), m.hadTokens
 		if old == nil || old.Link != m.at.Link {
 			st.advanced = time.Now()

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 )
@@ -17,6 +18,8 @@ type Point struct {
 
 	AuthRequired bool `json:"auth_required"`
 	HasTokens    bool `json:"has_tokens"`
+	// Peers lists the primary's links, which the promoted cluster does not have.
+	Peers []backup.Peer `json:"links,omitempty"`
 }
 
 // State is a node's stage between its first start and its promotion.
@@ -158,8 +161,31 @@ func (s Status) Examine() []doctor.Finding {
 			add(doctor.Warn, TokensMissing, "run starling backup follow and starling backup create with --with-tokens")
 		}
 	}
+	for _, text := range s.ExplainLinks() { // no fault, so it must not make starling doctor fail
+		add(doctor.OK, text, "")
+	}
 	doctor.Sort(found)
 	return found
+}
+
+// ExplainLinks returns a sentence for each link of the primary, which says what a promotion does to it.
+func (s Status) ExplainLinks() (texts []string) {
+	format := "bucket %s is linked to %s, and a promotion ends that link: see \"Linked buckets\" in docs/standby.md"
+	points := []*Point{s.Promoted}
+	if s.Promoted != nil {
+		format = "bucket %s was linked to %s, and the promotion has ended that link: see \"Linked buckets\" in docs/standby.md"
+	} else {
+		for _, n := range s.Nodes {
+			points = append(points, n.Point)
+		}
+	}
+	for _, point := range points {
+		for _, p := range cmp.Or(point, new(Point)).Peers {
+			texts = append(texts, fmt.Sprintf(format, p.Bucket, p.DescribePeer()))
+		}
+	}
+	slices.Sort(texts)
+	return slices.Compact(texts)
 }
 
 func (n NodeStatus) examineState(isDecided bool) (level doctor.Level, text, remedy string) {

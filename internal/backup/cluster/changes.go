@@ -145,9 +145,11 @@ func (s changeSource) FetchCatalog(ctx context.Context) (backup.Catalog, error) 
 // fetchCatalog checks the cluster's ID last, so that the check covers all earlier responses.
 func (s *Client) fetchCatalog(ctx context.Context, withTokens bool) (c backup.Catalog, err error) {
 	c.Deletes, c.Settings = s.Deletes(), s.FetchSettings(ctx)
-	if c.Buckets, err = s.FetchBuckets(ctx); err != nil {
+	list, err := s.fetchBucketList(ctx)
+	if err != nil {
 		return c, err
 	}
+	c.Buckets, c.Peers = list.Buckets, s.checkLinks(ctx, list)
 	if withTokens {
 		table, _, err := s.FetchAccess(ctx)
 		if err != nil {

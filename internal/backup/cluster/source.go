@@ -39,6 +39,7 @@ type Client struct {
 
 	settings        setting.Values // the latest result of FetchSettings
 	settingsFetched time.Time
+	links           linkChecks
 
 	failedReads map[partitionReplica]int // counts the failed requests for records, by the first partition that they asked for
 }
@@ -332,10 +333,18 @@ func (s *Client) CallAnyOwner(ctx context.Context, fn func(ctx context.Context, 
 
 // FetchBuckets returns the properties of all buckets, each as a JSON document.
 func (s *Client) FetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
-	var all struct {
-		Buckets []json.RawMessage `json:"buckets"`
-	}
-	err := s.CallAnyOwner(ctx, func(ctx context.Context, o Member) error {
+	all, err := s.fetchBucketList(ctx)
+	return all.Buckets, err
+}
+
+// bucketList is the response to GET /buckets.
+type bucketList struct {
+	Buckets []json.RawMessage `json:"buckets"`
+	Linked  map[string]string `json:"linked"`
+}
+
+func (s *Client) fetchBucketList(ctx context.Context) (all bucketList, err error) {
+	err = s.CallAnyOwner(ctx, func(ctx context.Context, o Member) error {
 		return s.GetJSON(ctx, o.URL+"/buckets", &all)
 	})
 	if err == nil {
@@ -343,7 +352,7 @@ func (s *Client) FetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
 		defer s.mu.Unlock()
 		s.buckets = all.Buckets
 	}
-	return all.Buckets, err
+	return all, err
 }
 
 // findSmallestN returns the smallest replication factor of any bucket that the client knows, or of the cluster's default.

@@ -319,6 +319,17 @@ func TestPartitionsAdvanceIndependently(t *testing.T) {
 	})
 }
 
+func TestPointRecordsLinks(t *testing.T) {
+	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
+		for _, peers := range [][]backup.Peer{{{Bucket: "b", Name: "east", IncomingLag: 5}}, {{Bucket: "b", Name: "east"}}, nil} {
+			f.withLock(func() { f.catalog.Peers = peers })
+			if m := f.checkMoments(f.awaitPoint()); !slices.Equal(m.Peers, peers) {
+				t.Errorf("the point has the links %v, want %v", m.Peers, peers)
+			}
+		}
+	})
+}
+
 func TestFollowRepeatsUnacknowledgedSegment(t *testing.T) {
 	runFollowed(t, 5*time.Second, func(_ *testing.T, f *followed) {
 		for i := range 4 {

@@ -241,8 +241,11 @@ var linkedFeatures = []struct{ name, script string }{
 		east put $B/a spoiled
 		east backup restore $D/backups --bucket=$B --rewind --at=$BACKUP --writers-stopped !! without --types
 		east GET /kv/$B/a => spoiled
-		east backup restore $D/backups --bucket=$B --rewind --at=$BACKUP --writers-stopped --prefix=a
-		west GET /kv/$B/a ~> milk`},
+		east backup restore $D/backups --bucket=$B --rewind --at=$BACKUP --writers-stopped --prefix=a -o json => does not record this link
+		west GET /kv/$B/a ~> milk
+		east link status --wait=1m
+		east backup create $D/backups
+		east backup restore $D/backups --bucket=$B --rewind --at=$BACKUP --dry-run -o json => that cluster too. The link`},
 	{"merging restores, policy changes, bucket delete", `
 		west join
 		east PUT /kv/$B/k v

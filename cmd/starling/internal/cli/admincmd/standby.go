@@ -134,6 +134,9 @@ func (c *standbyPromoteCmd) requestPromotion(
 	if !c.Yes {
 		_ = base.PrintPage(env.Stderr, func(p *base.Page) { printStandby(p, status) }) // the question matters more
 	}
+	for _, text := range status.ExplainLinks() {
+		base.Printf(env.Stderr, "warning: %s\n", text)
+	}
 	if err := base.RequireConfirmation(env, c.Yes, "Promote this standby, which then never follows the primary again?"); err != nil {
 		return nil, err
 	}

@@ -6,8 +6,10 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/bucket"
 )
@@ -67,6 +69,39 @@ func explainSkipped(names []string) error {
 	}
 	return fmt.Errorf("skipped each bucket that is linked to another cluster (%s): refill it with starling link resync, "+
 		"or select it with --bucket and add --into, --rewind or --deleted", strings.Join(names, ", "))
+}
+
+// warnAboutLinks says, once and before any write, what the rewind does to the peers of its bucket.
+func (r *rewinder) warnAboutLinks(peers []backup.Peer) {
+	if r.out.LinkWarnings != nil {
+		return
+	}
+	for _, p := range peers {
+		if p.Bucket == r.options.Only.Bucket {
+			text := explainLinkedRewind(p, r.options.Past.Peers)
+			r.out.LinkWarnings = append(r.out.LinkWarnings, text)
+			base.Printf(r.env.Stderr, "warning: %s\n", text)
+		}
+	}
+}
+
+// explainLinkedRewind describes the effect on a peer, given the peers that the backup has recorded. A rewind cannot tell a write that
+// arrived after the backup from one that was made after it.
+func explainLinkedRewind(peer backup.Peer, saved []backup.Peer) string {
+	const remedy = ": if you need them, export the bucket first, choose another backup with --at, or undo the rewind"
+	text := fmt.Sprintf("bucket %s is linked to %s, so the rewind changes that cluster too. ", peer.Bucket, peer.DescribePeer())
+	i := slices.IndexFunc(saved, func(p backup.Peer) bool { return p.Bucket == peer.Bucket && p.Name == peer.Name })
+	switch {
+	case i < 0:
+		return text + "The backup does not record this link, so the rewind may undo writes that the peer made before the backup" + remedy
+	case saved[i].IncomingLag == 0:
+		return text + "The link was down or not in sync at the time of the backup, " +
+			"so the rewind also undoes the peer's earlier writes that had not arrived" + remedy
+	case saved[i].IncomingLag > backup.UsualLag:
+		return text + fmt.Sprintf("The link lagged, so the rewind also undoes the peer's writes of up to %v before the backup",
+			time.Duration(saved[i].IncomingLag)*time.Second) + remedy
+	}
+	return text + "The link was in sync, so the backup lacks only the peer's writes of the last few seconds"
 }
 
 // checkDeletable refuses to delete a linked bucket. The node would do so too, but only after its keys are gone from all clusters.

@@ -117,6 +117,10 @@ func (r *rewinder) runAttempt(ctx context.Context) error {
 	if err := r.selectBucket(ctx, parseBuckets(creation.Buckets)); err != nil {
 		return err
 	}
+	if creation.Peers, err = nodes.FetchPeers(ctx); err != nil {
+		return err
+	}
+	r.warnAboutLinks(creation.Peers)
 	defer r.stopJournal(ctx)
 	if err := r.startJournal(ctx); err != nil {
 		return err

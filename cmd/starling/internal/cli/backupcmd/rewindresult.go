@@ -27,6 +27,8 @@ type RewindResult struct {
 
 	DiscardedKeys []string `json:"discarded,omitempty"`
 	Unreachable   []string `json:"unreachable,omitempty"` // the nodes that the undo point could not read
+	// LinkWarnings says what the rewind does to the clusters that are linked with the bucket.
+	LinkWarnings []string `json:"link_warnings,omitempty"`
 }
 
 const discardedFormat = "discarded a write made during the rewind: %s"
