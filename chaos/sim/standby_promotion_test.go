@@ -236,9 +236,7 @@ func TestStandbyPromotesAtNodeWithoutPoint(t *testing.T) {
 
 func TestStandbyNeedsOnlyReplicaOfBucket(t *testing.T) {
 	playStandbyScene(t, func(r *standbyRun, m *machine, stopFollower func()) {
-		r.changePrimary(func(p *replayedPrimary) {
-			p.catalog.Buckets = append(p.catalog.Buckets, []byte(`{"bucket":"one","n":1}`))
-		})
+		r.addBucketWithOneReplica()
 		r.startAllNodes()
 		stopFollower()
 		r.crashNode(m)

@@ -237,6 +237,7 @@ func newStandbyRun(t *testing.T, seed uint64, counts map[string]int) *standbyRun
 			Dir: "memory", stored: make(map[int64]recordedState), files: make(map[string][]byte),
 		},
 	}
+	r.plan.Repairs.Patience = 10 * time.Second // as in a real node, which starts although a member is down
 	r.logEventf("seed %d", seed)
 	for _, name := range r.databases[:wideDB] {
 		r.primary.catalog.Buckets = append(r.primary.catalog.Buckets, json.RawMessage(`{"bucket":"`+name+`","policy":"lww","home":true}`))
@@ -261,9 +262,11 @@ func (r *standbyRun) check(err error) {
 }
 
 func (r *standbyRun) openStandby(c *core.Core) *standby.Standby {
+	ready := make(chan struct{})
+	close(ready)
 	s, err := standby.Open(standby.Config{
 		Core: c, Repository: &repository.Repository{Backend: r.primary}, CheckBuckets: func(bucket.Table) error { return nil },
-		Random: random.NewStream(r.rng.Uint64()).Next, Log: zap.NewNop(),
+		Random: random.NewStream(r.rng.Uint64()).Next, Log: zap.NewNop(), Ready: ready,
 	})
 	r.check(err)
 	return s

@@ -85,11 +85,12 @@ func endMigration(t bucket.Table, name string) bucket.Table {
 	return t.MarkMigrated(name, e, tableAuthor, nil)
 }
 
-// findSmallestN returns the number of replicas that every key of the buckets has, unless its request has set a smaller n.
-func findSmallestN(t bucket.Table, defaultN int) int {
-	n := defaultN
+// listFactors returns the values of n that the buckets use, in ascending order. A request may have set another n for its key.
+func listFactors(t bucket.Table, defaultN int) []int {
+	factors := []int{defaultN}
 	for _, e := range t.All() {
-		n = slices.Min(append(e.Factors.All(), n, e.NOrDefault(defaultN)))
+		factors = append(append(factors, e.Factors.All()...), e.NOrDefault(defaultN))
 	}
-	return n
+	slices.Sort(factors)
+	return slices.Compact(factors)
 }

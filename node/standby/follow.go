@@ -111,12 +111,28 @@ func isWorthLoading(at repository.Position, r *repository.Route, hasChainEnded b
 // reachPoint goes forward or backward to the given restore point.
 func (l *loader) reachPoint(ctx context.Context, to repository.Position) error {
 	m := l.mirror
+	for !m.holds(to) && m.findUndoEntry(to) >= 0 {
+		if err := l.undoStep(ctx); err != nil {
+			return err
+		}
+	}
 	if m.at.LeadsTo(to) {
 		if err := l.applySegments(ctx, ctx, &to); m.holds(to) || (err != nil && !repository.IsLost(err)) {
 			return err
 		}
 	}
 	return l.reloadPoint(ctx, to)
+}
+
+func (l *loader) undoStep(ctx context.Context) error {
+	m := l.mirror
+	step := &repository.Step{Position: m.undo[len(m.undo)-1].From.Position, Catalog: &m.catalog}
+	l.onStep(step, false)
+	err := m.undoStep(ctx)
+	if err == nil {
+		l.onStep(step, true)
+	}
+	return err
 }
 
 // reloadPoint reaches a restore point from one of the backups before it.
@@ -146,6 +162,9 @@ func (l *loader) applySegments(ctx, reading context.Context, until *repository.P
 		release, err := step.Download()
 		defer release()
 		if err = cmp.Or(err, reading.Err()); err == nil {
+			err = l.mirror.saveUndo(ctx, step)
+		}
+		if err == nil {
 			err = l.applyStep(ctx, step, slices.Clone(l.mirror.parts))
 		}
 		if errors.Is(err, errMismatch) {
@@ -199,6 +218,9 @@ func (l *loader) applyDifference(ctx, reading context.Context, route *repository
 				return err
 			}
 		}
+		if err := m.saveUndo(ctx, step); err != nil {
+			return err
+		}
 		if err := m.forgetPosition(ctx); err != nil {
 			return err
 		}
@@ -226,5 +248,5 @@ func (l *loader) checkDamage(ctx context.Context) error {
 			m.parts[id.partition] = mirroredPart{}
 		}
 	}
-	return m.forgetPosition(ctx)
+	return cmp.Or(m.forgetPosition(ctx), m.clearUndo(ctx))
 }

@@ -8,6 +8,9 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
+
+	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
@@ -31,6 +34,7 @@ const (
 type mirror struct {
 	core *core.Core
 	view ring.View
+	log  *zap.Logger
 
 	// at is the last point that was stored completely. Its Link is zero if the segments after it cannot be applied.
 	at      repository.Position
@@ -40,7 +44,9 @@ type mirror struct {
 	isExact bool
 	// hadTokens means that some restore point has had an access table.
 	hadTokens bool
-	onWrite   func()
+	// undo holds the headers of the undo log, oldest first.
+	undo    []undoEntry
+	onWrite func()
 }
 
 type mirroredPart struct {
@@ -90,6 +96,15 @@ func (m *mirror) loadState() error {
 func (m *mirror) hasPosition() bool { return m.at.Link != backup.Link{} }
 
 func (m *mirror) holds(p repository.Position) bool { return m.isExact && m.at.Link == p.Link }
+
+// describePoint returns the point that the store holds. The store must be exact.
+func (m *mirror) describePoint() *Point {
+	tokens, _ := buildAccessTable(m.catalog, time.Now()) // publishCatalog reports the error
+	return &Point{
+		Position: m.at, AuthRequired: tokens.Merge(m.core.AccessTable()).AuthRequired(), HasTokens: len(m.catalog.Access) > 0,
+		Peers: m.catalog.Peers,
+	}
+}
 
 func (m *mirror) readTree(partition int) *merkle.Tree {
 	return new(m.core.Store().Tree(uint16(partition), 0))

@@ -49,10 +49,11 @@ func (s *Standby) tryPromote(ctx context.Context, isForced bool) (*Point, error)
 	if err := cmp.Or(s.checkLayout(), all.checkMembers()); err != nil {
 		return nil, err
 	}
-	if err := s.awaitLastPoint(ctx, isForced); err != nil {
+	isResponsive, err := s.awaitLastPoint(ctx, isForced)
+	if err != nil {
 		return nil, err
 	}
-	all, err := s.awaitReplicas(ctx)
+	all, err = s.awaitReplicas(ctx)
 	if p := all.findDecision(); p != nil || err != nil {
 		return p, err
 	}
@@ -61,9 +62,12 @@ func (s *Standby) tryPromote(ctx context.Context, isForced bool) (*Point, error)
 		return nil, err
 	}
 	view, st := s.cfg.Core.Views().Current(), s.readState()
-	p, err := all.choosePoint(view, s.defaultN(), reference.Status, isForced)
+	p, err := all.choosePoint(promotion{
+		view: view, defaultN: s.defaultN(), factors: st.factors, own: reference.Status,
+		isForced: isForced, isRepositoryUsable: isResponsive && reference.Status.Problem == "",
+	})
 	if err == nil && !isForced {
-		err = all.checkLosses(view, st.smallestN, p, st.hadTokens)
+		err = all.checkLosses(view, st.findSmallestN(), p, st.hadTokens)
 	}
 	if err = cmp.Or(all.checkSettings(reference.Primary), err); err != nil {
 		return nil, err
@@ -71,30 +75,34 @@ func (s *Standby) tryPromote(ctx context.Context, isForced bool) (*Point, error)
 	return s.agreeOnPoint(ctx, p)
 }
 
-var errCatchingUp = errors.New("the standby is still catching up with its repository: see starling standby status, and try again")
+var (
+	errCatchingUp   = errors.New("the standby is still catching up with its repository: see starling standby status, and try again")
+	errStillReading = errors.New("the node is still reading the repository")
+)
 
-// awaitLastPoint loads the latest restore point, and then checks that no further one appears in any chain.
-func (s *Standby) awaitLastPoint(ctx context.Context, isForced bool) error {
+// awaitLastPoint loads the latest restore point, and then checks that no further one appears in any chain. isResponsive is false if
+// a forced promotion goes on although the repository has failed or hangs.
+func (s *Standby) awaitLastPoint(ctx context.Context, isForced bool) (isResponsive bool, _ error) {
 	first, err := s.refreshPoint(ctx, isForced)
 	if err == nil && !isForced {
 		_ = deadline.Sleep(ctx, time.Until(first.activity.Overdue)) // refreshPoint checks ctx
 		var second state
 		if second, err = s.refreshPoint(ctx, false); err == nil && second.activity.LastSeen.After(first.activity.LastSeen) {
-			return errors.New("the primary is still running, because restore points keep arriving: " +
+			return false, errors.New("the primary is still running, because restore points keep arriving: " +
 				"stop its clients and then starling backup follow, or add --force to lose its later writes")
 		}
 	}
 	switch {
 	case errors.Is(err, errCatchingUp):
-		return err
+		return false, err
 	case isForced:
 	case first.point == nil:
-		return errors.New("this node has no restore point: see starling standby status, or add --force to use that of the other nodes")
+		return false, errors.New("this node has no restore point: see starling standby status, or add --force to use that of the other nodes")
 	case err != nil:
-		return fmt.Errorf("a later restore point may exist (%w): try again, or add --force to use the point of %s",
+		return false, fmt.Errorf("a later restore point may exist (%w): try again, or add --force to use the point of %s",
 			err, first.point.Ended.Format(time.RFC3339))
 	}
-	return nil
+	return err == nil || errors.Is(err, errStillReading), nil
 }
 
 // stallTimer measures how long a counter has kept its value.
@@ -121,24 +129,33 @@ func (s *Standby) refreshPoint(ctx context.Context, isForced bool) (state, error
 		case st.searchesDone >= wanted || st.vote.Point != nil:
 			return st, st.problem
 		case timer.hasStalled(s.progress.Load()), isForced && time.Since(began) > refreshTimeout && !st.isBusy && !st.hasBacklog():
-			return st, errors.New("the node is still reading the repository")
+			if time.Since(timer.since) > refreshTimeout/2 {
+				return st, errors.New("the repository does not respond")
+			}
+			return st, errStillReading
 		case deadline.Sleep(ctx, refreshPoll) != nil:
 			return st, errCatchingUp
 		}
 	}
 }
 
-// awaitReplicas returns the members' reports once enough of them have caught up with this node, or have stopped making progress.
+// awaitReplicas returns the members' reports once enough of them have caught up with the one that is furthest ahead now, or have
+// stopped making progress.
 func (s *Standby) awaitReplicas(ctx context.Context) (reports, error) {
 	var timer stallTimer
+	var target *Point
 	for st := s.readState(); ; {
 		all, progress := s.callMembers(ctx, request{}), uint64(0)
+		if target == nil && st.point != nil {
+			target = all.findLatest(st.point)
+		}
 		for _, r := range all {
 			if r.IsSearching {
 				progress += r.Progress
 			}
 		}
-		if all.findDecision() != nil || timer.hasStalled(progress) || !all.isWorthWaiting(s.cfg.Core.Views().Current(), st.smallestN, st.point) {
+		isWorthWaiting := all.isWorthWaiting(s.cfg.Core.Views().Current(), st.findSmallestN(), target)
+		if all.findDecision() != nil || timer.hasStalled(progress) || !isWorthWaiting {
 			return all, nil
 		}
 		if deadline.Sleep(ctx, replicaPoll) != nil {
@@ -199,6 +216,9 @@ func (s *Standby) finishPromotion(ctx context.Context, p *Point) error {
 	}
 	if err == nil && p.AuthRequired {
 		err = c.MergeAccessTable(access.Table{}.SetByDefault())
+	}
+	if err == nil {
+		err = s.loader.mirror.clearUndo(ctx)
 	}
 	if err != nil {
 		return err

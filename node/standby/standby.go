@@ -84,6 +84,7 @@ type Standby struct {
 type state struct {
 	vote     vote
 	point    *Point // nil unless the store holds a restore point, or is on its way to the next one
+	runs     []pointRun
 	isBusy   bool
 	total    uint64    // records in the point that is being loaded
 	advanced time.Time // when point last changed
@@ -95,13 +96,15 @@ type state struct {
 	isCatchingUp bool                // whether the last step of that pass has left a backlog
 	activity     repository.Activity // as of the last search that a promotion has requested
 	hadTokens    bool
-	smallestN    int
+	factors      []int // see listFactors
 
 	problem, settingsProblem, diskProblem error
 
 	searchesDone uint64
 	stopReading  context.CancelFunc
 }
+
+func (st *state) findSmallestN() int { return st.factors[0] }
 
 func (st *state) hasBacklog() bool {
 	return st.point == nil || st.target.Sub(st.point.Oldest) > maxBacklog
@@ -113,7 +116,8 @@ func Open(cfg Config) (*Standby, error) {
 	if err := loadJSON(cfg.Core.Store(), metadataVote, &s.state.vote); err != nil || !cfg.Core.Options().Standby {
 		return s, err
 	}
-	m := &mirror{core: cfg.Core, onWrite: func() { s.loaded.Add(1); s.progress.Add(1) }}
+	s.state.factors = []int{s.defaultN()}
+	m := &mirror{core: cfg.Core, log: cfg.Log, onWrite: func() { s.loaded.Add(1); s.progress.Add(1) }}
 	s.loader = &loader{
 		mirror: m, tail: cfg.Repository.NewTail(&s.progress), onStep: s.publishStep, mismatches: make(map[string]int),
 		onRoute: func(r *repository.Route) { s.updateState(func(st *state) { st.target = r.Tip.Oldest }) },
@@ -166,6 +170,9 @@ func (s *Standby) Run(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
 	defer cancel()
+	if err := s.loader.mirror.loadUndoLog(ctx); err != nil {
+		s.cfg.Log.Warn("cannot remove the outdated undo log", zap.Error(err))
+	}
 	s.pollMembers(ctx) // a node that has missed the promotion should not load later points first
 	tasks.Go(func() { s.watchMembers(ctx) })
 	tasks.Go(func() { s.scrubFiles(ctx) })
@@ -192,11 +199,15 @@ func (s *Standby) runPass(ctx context.Context) {
 	before, wanted := s.readState(), s.searchesWanted.Load()
 	s.loader.mirror.view = s.cfg.Core.Views().Current()
 	err := s.checkLayout()
+	if m := s.loader.mirror; !m.isExact && len(m.undo) > 0 { // a step was not finished
+		err = cmp.Or(s.loader.undoStep(ctx), err)
+	}
 	switch {
 	case before.vote.IsDecided:
 		err = s.finishPromotion(ctx, before.vote.Point)
 	case before.vote.Point == nil && err == nil:
 		err = s.followRepository(ctx, reading, wanted > before.searchesDone)
+		err = cmp.Or(err, s.loader.mirror.trimUndo(ctx, s.readState().members.findCommonPoint()))
 	}
 	if errors.Is(err, context.Canceled) {
 		err = nil
@@ -271,19 +282,20 @@ func (s *Standby) publishCatalog() {
 		problem = fmt.Errorf("its settings differ from the primary's: restart it with %s", flags)
 	}
 	s.updateState(func(st *state) {
-		st.access, st.primary, st.settingsProblem, st.smallestN = tokens, catalog.Settings, problem, findSmallestN(buckets, s.defaultN())
+		st.access, st.primary, st.settingsProblem, st.factors = tokens, catalog.Settings, problem, listFactors(buckets, s.defaultN())
 	})
 }
 
 func (s *Standby) publishPoint() {
 	m := s.loader.mirror
+	runs := m.listRuns()
 	s.updateState(func(st *state) {
 		old := st.point
-		if st.isBusy = false; !m.isExact {
+		if st.isBusy, st.runs = false, runs; !m.isExact {
 			st.point = nil
 			return
 		}
-		st.point = &Point{Position: m.at, AuthRequired: st.access.AuthRequired(), HasTokens: len(m.catalog.Access) > 0, Peers: m.catalog.Peers}
+		st.point = &runs[0].Last
 		st.isCatchingUp, st.hadTokens = st.hasBacklog(), m.hadTokens
 		if old == nil || old.Link != m.at.Link {
 			st.advanced = time.Now()

@@ -10,6 +10,8 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
 )
 
 // Point describes a restore point, and the cluster that a promotion makes of it.
@@ -58,6 +60,8 @@ type Status struct {
 	IsStandby  bool         `json:"standby"`            // false once the responding node has restarted as a member
 	Promoted   *Point       `json:"promoted,omitempty"` // the point on which the nodes have decided
 	Nodes      []NodeStatus `json:"nodes"`
+	// Unserved says why the promoted cluster cannot serve all of its data. It is empty if it can, and while the node is a standby.
+	Unserved string `json:"unserved,omitempty"`
 }
 
 // LocalStatus describes this node. It does not block.
@@ -93,9 +97,24 @@ func (s *Standby) buildReport() report {
 		n.Warning = err.Error()
 	}
 	return report{
-		Status: n, Vote: st.vote, IsBusy: st.isBusy, Settings: s.cfg.Settings, Primary: st.primary,
+		Status: n, Vote: st.vote, IsBusy: st.isBusy, Settings: s.cfg.Settings, Primary: st.primary, Runs: st.runs, SyncedN: s.listUnsynced(),
 		IsSearching: st.searchesDone < s.searchesWanted.Load(), Progress: s.progress.Load(),
 	}
+}
+
+// listUnsynced returns [report.SyncedN].
+func (s *Standby) listUnsynced() map[int]int {
+	c, syncedN := s.cfg.Core, make(map[int]int)
+	if s.loader != nil {
+		return syncedN
+	}
+	for _, p := range c.Tracker().OutOfSyncPartitions() {
+		owners := c.Views().Current().Owners(ring.Partition(p), kv.MaxN)
+		if missing, _ := c.Tracker().PendingSources(uint16(p), owners); len(missing) > 0 {
+			syncedN[p] = slices.Index(owners, missing[0])
+		}
+	}
+	return syncedN
 }
 
 // Status describes this node and all members.
@@ -107,6 +126,8 @@ func (s *Standby) Status(ctx context.Context) Status {
 	out := Status{Repository: s.PromotedFrom(), Promoted: all.findDecision()}
 	if s.loader != nil {
 		out.Repository, out.IsStandby = s.cfg.Repository.String(), true
+	} else if c := s.cfg.Core; s.checkLayout() == nil { // after a rebalancing, the votes no longer show where the data is
+		out.Unserved = all.describeUnserved(c.Views().Current(), listFactors(c.Buckets(), s.defaultN()))
 	}
 	for _, r := range all {
 		out.Nodes = append(out.Nodes, r.Status)

@@ -62,9 +62,16 @@ type report struct {
 	// IsSearching means that a requested search is not finished. Progress grows while the node loads data.
 	IsSearching bool   `json:"searching,omitempty"`
 	Progress    uint64 `json:"progress,omitempty"`
+	// Runs lists the points that the node can reach without the repository. Release 0.6 omits it, and cannot go back.
+	Runs []pointRun `json:"runs,omitempty"`
+	// SyncedN has the partitions in which a promoted node is catching up, each with the largest n for which reads count the node.
+	// It is nil for release 0.6.
+	SyncedN map[int]int `json:"synced_n"`
 
 	id kv.NodeID
 }
+
+func (r report) isReachable() bool { return r.Status.State != StateUnreachable }
 
 func (r request) applyTo(v vote) vote {
 	switch {
@@ -118,18 +125,28 @@ func (all reports) findBindingPoint(b ballot) *Point {
 	return latest.Point
 }
 
-// coversPartitions reports whether a matching node is among the first n replicas of every partition.
-func (all reports) coversPartitions(v ring.View, n int, matches func(report) bool) bool {
-	matching := make(map[kv.NodeID]bool)
+// countPartitions returns the number of partitions that match. It passes each with the reports of its first n replicas.
+func (all reports) countPartitions(v ring.View, n int, matches func(partition int, replicas reports) bool) (count int) {
+	byID := make(map[kv.NodeID]report)
 	for _, r := range all {
-		matching[r.id] = matches(r)
+		byID[r.id] = r
 	}
+	var replicas reports
 	for p := range v.Partitions() {
-		if !slices.ContainsFunc(v.Owners(ring.Partition(p), n), func(id kv.NodeID) bool { return matching[id] }) {
-			return false
+		replicas = replicas[:0]
+		for _, id := range v.Owners(ring.Partition(p), n) {
+			replicas = append(replicas, byID[id])
+		}
+		if matches(p, replicas) {
+			count++
 		}
 	}
-	return true
+	return count
+}
+
+// coversPartitions reports whether a matching node is among the first n replicas of every partition.
+func (all reports) coversPartitions(v ring.View, n int, matches func(report) bool) bool {
+	return all.countPartitions(v, n, func(_ int, replicas reports) bool { return replicas.count(matches) == 0 }) == 0
 }
 
 // isUndecided reports whether no promotion can have been decided, whatever the unreachable members have accepted.
@@ -146,7 +163,7 @@ func (all reports) checkMembers() error {
 			return fmt.Errorf("%s %s", r.Status.Name, ordinaryProblem)
 		}
 	}
-	if !all.hasMajority(func(r report) bool { return r.Status.State != StateUnreachable }) {
+	if !all.hasMajority(report.isReachable) {
 		return errNoMajority
 	}
 	return nil
@@ -205,45 +222,4 @@ func (all reports) checkLosses(v ring.View, smallestN int, p *Point, hadTokens b
 			"see starling standby status, or add --force to promote without those keys", smallestN)
 	}
 	return nil
-}
-
-// choosePoint returns the latest point that some node has verified, and that enough nodes hold or can load. A point that is only
-// listed in the repository may be damaged, and a decision cannot be taken back.
-func (all reports) choosePoint(v ring.View, n int, own NodeStatus, isForced bool) (best *Point, err error) {
-	for _, candidate := range all {
-		p := candidate.Status.Point
-		switch {
-		case p == nil:
-		case p.Cluster != own.Point.Cluster && !isForced:
-			return nil, fmt.Errorf("%s and %s follow different clusters: correct --standby, or add --force to use the data of %[1]s",
-				own.Name, candidate.Status.Name)
-		case p.Cluster != own.Point.Cluster, best != nil && p.Compare(best.Position) <= 0:
-		case all.coversPartitions(v, n, func(r report) bool { return r.canReach(p, own.Problem == "") }):
-			best = p
-		}
-	}
-	return best, checkChoice(best, own.Point, isForced)
-}
-
-func checkChoice(best, own *Point, isForced bool) error {
-	switch {
-	case best == nil:
-		return errors.New("some partitions are on no node that has a restore point: see starling standby status")
-	case isForced:
-	case best.Compare(own.Position) < 0:
-		return errors.New("some partitions cannot reach the latest restore point: see starling doctor, or add --force for an earlier one")
-	case len(best.Gaps) > 0:
-		return fmt.Errorf("the restore point is incomplete in %d of its partitions: add --force to accept it", len(best.Gaps))
-	}
-	return nil
-}
-
-func (r report) canReach(p *Point, isRepositoryUsable bool) bool {
-	held := r.Status.Point
-	if held == nil || held.Cluster != p.Cluster {
-		return false
-	}
-	// A node reads only its own share of a backup. That one node has loaded a later backup does not show that the others can.
-	needsNewBackup := !held.LeadsTo(p.Position) && held.Compare(p.Position) < 0
-	return (held.Link == p.Link && !r.IsBusy) || (isRepositoryUsable && !needsNewBackup && r.Status.Problem == "")
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/kv"
 )
 
 // Step takes a copy of the data to another restore point. The caller first empties the replaced leaves of Changes, and then stores
@@ -49,10 +50,18 @@ func (s *Step) Download() (release func(), err error) {
 }
 
 // VisitRecords calls fn with each parsed record. A record that must be removed is absent.
-func (s *Step) VisitRecords(fn func(backup.Record) error) error {
+func (s *Step) VisitRecords(fn func(backup.Record) error) error { return s.read(ParseRecords(fn)) }
+
+// VisitKeys calls fn with the key of each record. Only a step that has been downloaded can be visited more than once.
+func (s *Step) VisitKeys(fn func(kv.Key) error) error {
+	return s.read(func(r backup.Record) error { return fn(r.Key) })
+}
+
+// ParseRecords returns a function that parses a record from [backup.Reader.NextSent], and passes it to fn.
+func ParseRecords(fn func(backup.Record) error) func(backup.Record) error {
 	raw := new(bytes.Reader)
 	parser := backup.NewReader(raw)
-	return s.read(func(r backup.Record) error {
+	return func(r backup.Record) error {
 		if r.Digest == 0 || !r.Record.Absent() {
 			return fn(r)
 		}
@@ -62,7 +71,7 @@ func (s *Step) VisitRecords(fn func(backup.Record) error) error {
 			return fmt.Errorf("%w: a record is malformed, or comes from a later release", backup.ErrDamaged)
 		}
 		return fn(parsed)
-	})
+	}
 }
 
 // ReadSegments calls apply with a step for each segment after a position. It stops at the end of one listing, or at the position

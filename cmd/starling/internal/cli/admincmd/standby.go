@@ -123,7 +123,7 @@ func (c *standbyPromoteCmd) Run(ctx context.Context, env *base.Env) error {
 		base.Printf(env.Stderr, "warning: %s: run starling token create, or starling access open\n", standby.TokensMissing)
 	}
 	if c.Wait > 0 {
-		err = c.awaitCluster(ctx, endpoint, &status)
+		err = c.awaitCluster(ctx, env, endpoint, &status)
 	}
 	return errors.Join(c.Print(env.Stdout, status, func(p *base.Page) { printStandby(p, status) }), err)
 }
@@ -154,11 +154,11 @@ func (c *standbyPromoteCmd) requestPromotion(
 
 const promotionPoll = 200 * time.Millisecond
 
-// awaitCluster waits until the endpoint is ready, and so is every node that it has reached.
-func (c *standbyPromoteCmd) awaitCluster(ctx context.Context, endpoint string, status *standby.Status) error {
+// awaitCluster waits until the endpoint is ready, and so is every node that it has reached, and those nodes serve all data.
+func (c *standbyPromoteCmd) awaitCluster(ctx context.Context, env *base.Env, endpoint string, status *standby.Status) error {
 	ctx, cancel := context.WithTimeout(ctx, c.Wait)
 	defer cancel()
-	pending := make(pendingNodes)
+	pending, hasWarned := make(pendingNodes), false
 	pending.noteStates(status.Nodes)
 	for deadline.Sleep(ctx, promotionPoll) == nil {
 		body, notReady := base.OpenStream(ctx, endpoint+"/readyz")
@@ -170,9 +170,18 @@ func (c *standbyPromoteCmd) awaitCluster(ctx context.Context, endpoint string, s
 			continue
 		}
 		pending.noteStates(latest.Nodes)
-		if status.Nodes = latest.Nodes; notReady == nil && len(pending) == 0 {
+		status.Nodes, status.Unserved = latest.Nodes, latest.Unserved
+		switch {
+		case notReady != nil || len(pending) > 0:
+		case status.Unserved == "":
 			return nil
+		case !hasWarned:
+			base.Printf(env.Stderr, "promoted, but waiting because %s\n", status.Unserved)
+			hasWarned = true
 		}
+	}
+	if len(pending) == 0 && status.Unserved != "" {
+		return fmt.Errorf("the standby is promoted, but %s", status.Unserved)
 	}
 	return errors.New("the promotion is decided, but some nodes are not ready yet: see starling standby status and starling doctor")
 }
