@@ -197,3 +197,7 @@ func newTransport(d *dialer) *http.Transport {
 
 // SetToken sets the access token for later requests. With an empty token, requests are sent without one.
 func (c *Client) SetToken(token string) { c.token.Set(token) }
+
+// SetRoots replaces [Config.Roots] for new HTTPS connections, as a rotation of the cluster secret requires. It does not affect
+// connections through an HTTP proxy or a custom [Config.Transport]. A nil pool restores Config.Roots.
+func (c *Client) SetRoots(roots *x509.CertPool) { c.dialer.roots.Store(roots) }

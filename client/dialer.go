@@ -2,6 +2,7 @@ package client
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -14,6 +15,7 @@ import (
 	"net/url"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/bearer"
@@ -30,6 +32,7 @@ type dialer struct {
 	net.Dialer
 
 	tls   *tls.Config
+	roots atomic.Pointer[x509.CertPool] // if set, replaces the roots in tls
 	token *bearer.Token
 
 	mu    sync.Mutex
@@ -67,6 +70,7 @@ func (d *dialer) connectTLS(ctx context.Context, network, address string) (net.C
 		return nil, err
 	}
 	cfg := d.tls.Clone()
+	cfg.RootCAs = cmp.Or(d.roots.Load(), cfg.RootCAs)
 	cfg.ServerName, _, _ = net.SplitHostPort(address) // cannot fail: the address is valid, because the connection succeeded
 	secured := tls.Client(conn, cfg)
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)

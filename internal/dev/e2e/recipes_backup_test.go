@@ -90,6 +90,14 @@ var backupScenarios = map[string]scenario{
 		r.runThrough("--dry-run")
 		r.expectData(spoiled)
 	},
+	"After a restore into a new cluster": func(r *rehearsal) {
+		r.start(1)
+		r.examples["2026-12-20T0300"] = r.createBackup()
+		r.run("starling put carts/eu/1 bad; starling delete carts/eu/2; starling put carts/eu/new bad; starling set add carts/eu/tags bad")
+		r.createBackup()
+		r.loseCluster()
+		r.run("starling backup restore /backup/shop")
+	},
 	"Undo FLUSHDB": func(r *rehearsal) {
 		r.start(1)
 		r.examples["2026-12-20T0300"] = r.createBackup()

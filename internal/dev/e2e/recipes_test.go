@@ -206,7 +206,7 @@ func (r *rehearsal) runRest() {
 var (
 	figure       = regexp.MustCompile(`\d\S*( (Ki|Mi)?B,?)?`)
 	nodeSetting  = regexp.MustCompile(`^[a-z-]+ = \S+$`)
-	asksOperator = regexp.MustCompile(`^starling (cluster (join|remove|replace|acknowledge-loss)|quarantine discard)`)
+	asksOperator = regexp.MustCompile(`^starling (cluster (join|remove|replace|acknowledge-loss)|quarantine discard|bucket delete)`)
 	unitCommand  = regexp.MustCompile(`(?m)^ExecStart=\S*/(.*)`)
 	// outsideTest matches the parts of a command that would affect the real machine, or reach another one.
 	outsideTest = regexp.MustCompile(`systemctl|sudo|[ =>]/\w|example\.|192\.0\.2\.`)

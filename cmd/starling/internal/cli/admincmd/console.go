@@ -15,7 +15,9 @@ import (
 	"runtime"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/kv"
@@ -136,10 +138,13 @@ func stripBrowserHeaders(r *httputil.ProxyRequest) {
 // adminTransport sends requests to the admin port of one node, and fails over to another node when that one
 // is down. It implements [http.RoundTripper].
 type adminTransport struct {
-	caller    base.Caller
+	loadCaller func() base.Caller
+	members    []schema.Node
+	target     atomic.Pointer[url.URL]
+
+	mu        sync.Mutex
+	client    *http.Client // the caller's client, from which transport was made
 	transport http.RoundTripper
-	members   []schema.Node
-	target    atomic.Pointer[url.URL]
 }
 
 func (c *ConsoleCmd) newTransport(ctx context.Context) (*adminTransport, error) {
@@ -152,15 +157,26 @@ func (c *ConsoleCmd) newTransport(ctx context.Context) (*adminTransport, error) 
 		return nil, first.Err
 	}
 	at, err := url.Parse(first.URL)
-	caller := base.CallerFrom(ctx)
-	p := &adminTransport{caller: caller, transport: caller.HTTPClient.Transport, members: known.Nodes}
+	p := &adminTransport{loadCaller: func() base.Caller { return base.CallerFrom(ctx) }, members: known.Nodes}
 	p.target.Store(at)
-	if t, ok := p.transport.(*http.Transport); ok { // reuse connections, because the page polls every few seconds
+	return p, err
+}
+
+// selectTransport returns a transport like that of client which reuses connections, because the page polls every few seconds.
+// The client changes with the command's credentials.
+func (p *adminTransport) selectTransport(client *http.Client) http.RoundTripper {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.client == client {
+		return p.transport
+	}
+	p.client, p.transport = client, client.Transport
+	if t, ok := p.transport.(*http.Transport); ok {
 		t = t.Clone()
-		t.DisableKeepAlives = false
+		t.DisableKeepAlives, t.IdleConnTimeout = false, time.Minute
 		p.transport = t
 	}
-	return p, err
+	return p.transport
 }
 
 // RoundTrip implements [http.RoundTripper].
@@ -180,7 +196,8 @@ func (p *adminTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 func (p *adminTransport) sendTo(r *http.Request, at *url.URL) (*http.Response, error) {
 	r = r.Clone(r.Context())
 	r.URL.Scheme, r.URL.Host = at.Scheme, at.Host
-	return p.caller.Bearer.Do(p.transport.RoundTrip, r)
+	caller := p.loadCaller()
+	return caller.Bearer.Do(p.selectTransport(caller.HTTPClient).RoundTrip, r)
 }
 
 // failOver switches to the admin port of any reachable member. The argument failed is the URL at which a

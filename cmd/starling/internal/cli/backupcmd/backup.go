@@ -13,6 +13,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
@@ -90,7 +91,7 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	m, err := c.createBackup(ctx, env, v, nil)
 	if err != nil {
-		return err
+		return base.ExplainRefusal(ctx, err)
 	}
 	return c.printResult(ctx, env, v, m)
 }
@@ -254,9 +255,9 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	if c.Rewind {
-		return c.runRewind(ctx, env, v, m)
+		return base.ExplainRefusal(ctx, c.runRewind(ctx, env, v, m))
 	}
-	return c.runRestore(ctx, env, v, m)
+	return base.ExplainRefusal(ctx, c.runRestore(ctx, env, v, m))
 }
 
 // runRestore restores the data of the backup m that the cluster lacks.
@@ -291,7 +292,7 @@ func (c *backupRestoreCmd) prepareTarget(
 	}
 	var saved access.Table
 	if c.WithTokens {
-		if saved, err = loadTokens(ctx, v, options.Manifest); err != nil {
+		if saved, err = loadTokens(ctx, v, options.Manifest, env.Stderr); err != nil {
 			return nil, nil, err
 		}
 	} else if len(options.Access) > 0 && options.Cluster != target.ID() {
@@ -319,6 +320,10 @@ func (c *backupRestoreCmd) restore(
 	}
 	if options.Newer, err = target.findNewerRestores(ctx, v, options, restored, env.Stderr); err != nil {
 		return out, err
+	}
+	if options.TargetBucket == "" && !c.OnlyLost && c.hasData(ctx, target, options.Only) {
+		base.Printf(env.Stderr, "note: the target has data, and a restore neither removes nor overwrites any: %s\n",
+			c.adviseReplacement(options.Manifest, options.Only, target.ID()))
 	}
 	created, tokens, err := c.prepareTarget(ctx, env, v, target, options)
 	if err != nil {
@@ -349,6 +354,58 @@ func (c *backupRestoreCmd) restore(
 		RestoreResult: got, ID: options.ID, DryRun: c.DryRun, Created: created, Tokens: tokens, Gaps: gaps, Older: recordNames(got.Older),
 		Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed), Skipped: target.listSkipped(),
 	}, nil
+}
+
+// hasData reports whether the selected keys exist in the cluster or, without a selection, any record does. It returns false if it
+// cannot find out quickly, because the result decides only about a note.
+func (c *backupRestoreCmd) hasData(ctx context.Context, target *Cluster, only repository.Selection) (found bool) {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	if only.Bucket != "" {
+		_ = c.WithClient(ctx, func(cl *client.Client) error {
+			for key, err := range cl.List(ctx, only.Bucket, client.List{Prefix: only.Prefix + only.Name, Page: 1}) {
+				found = err == nil && (only.Name == "" || key.Name == only.Name)
+				break
+			}
+			return nil
+		})
+		return found
+	}
+	const partitionsPerRequest = 64
+	all := make([]int, target.Space())
+	for p := range all {
+		all[p] = p
+	}
+	for some := range slices.Chunk(all, partitionsPerRequest) {
+		summaries, err := target.Summarize(ctx, some)
+		if err != nil || slices.ContainsFunc(summaries, func(s backup.Summary) bool { return s.Tree.Count() > 0 }) {
+			return err == nil
+		}
+	}
+	return false
+}
+
+// adviseReplacement says how to make the selected keys of the cluster with the given ID equal to the backup m.
+func (c *backupRestoreCmd) adviseReplacement(m *backup.Manifest, only repository.Selection, clusterID string) string {
+	name := "BUCKET"
+	if only.Bucket != "" {
+		name = base.ShellQuote(only.Bucket)
+	}
+	selection, removal := "--bucket "+name, "starling bucket delete "+name+" --with-keys"
+	switch {
+	case only.Name != "":
+		selection += " --key=" + base.ShellQuote(only.Name)
+		removal = "starling delete --items " + base.ShellQuote(only.Bucket+"/"+only.Name)
+	case only.Prefix != "":
+		selection += " --prefix=" + base.ShellQuote(only.Prefix)
+		removal = "starling delete " + name + " --prefix=" + base.ShellQuote(only.Prefix)
+	}
+	restore := fmt.Sprintf("starling backup restore %s --at %s %s", base.ShellQuote(c.Place), m.ID, selection)
+	if m.Cluster == clusterID {
+		return "to make the keys equal to the backup, run " + restore + " --rewind"
+	}
+	return "to make the keys equal to the backup, stop their writers, back up this cluster to its own repository, run " + removal +
+		", and then run " + restore + " --deleted"
 }
 
 // explainShortfall returns an error that names the remedy if a restore lacks records or partitions.
@@ -553,35 +610,6 @@ func (c *backupVerifyCmd) Run(ctx context.Context, env *base.Env) error {
 		err = errors.New("the backup is damaged: the intact keys can be restored, and starling backup create --full makes a new one")
 	}
 	return err
-}
-
-type backupPruneCmd struct {
-	base.OutputFlags
-	repositoryFlags
-	retentionFlags
-}
-
-// Run removes old backups.
-func (c *backupPruneCmd) Run(ctx context.Context, env *base.Env) error {
-	retention, err := c.parseRetention()
-	if err != nil {
-		return err
-	}
-	v, err := c.openRepository(env)
-	if err != nil {
-		return err
-	}
-	gone, err := v.Prune(ctx, retention, env.Now())
-	if err != nil {
-		return err
-	}
-	return c.Print(env.Stdout, gone, func(p *base.Page) {
-		backups, files := english.Plural(len(gone.Backups), "backup", ""), english.Plural(gone.Files, "file", "")
-		p.Linef("removed %s and %s, %s", backups, files, humanize.IBytes(gone.Bytes))
-		for _, id := range gone.Spared {
-			p.Linef("kept %s, because all later backups may lack data", id)
-		}
-	})
 }
 
 type backupGetCmd struct {

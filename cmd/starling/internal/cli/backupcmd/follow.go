@@ -3,6 +3,7 @@ package backupcmd
 import (
 	"context"
 	"errors"
+	"fmt"
 	"sync"
 	"time"
 
@@ -51,7 +52,12 @@ func (c *backupFollowCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	log := &followLog{flags: c.OutputFlags, env: env, stopping: ctx}
+	if !c.WithTokens {
+		warnOfDroppedTokens(ctx, v, env.Stderr)
+	}
+	ctx, abort := context.WithCancelCause(ctx)
+	defer abort(nil)
+	log := &followLog{flags: c.OutputFlags, env: env, stopping: ctx, abort: abort}
 	err = source.Follow(ctx, v, repository.FollowOptions{
 		Every: c.Every,
 		CreateBackup: func(ctx context.Context, chain *backup.Link, full bool) (*backup.Manifest, error) {
@@ -60,25 +66,33 @@ func (c *backupFollowCmd) Run(ctx context.Context, env *base.Env) error {
 		},
 		OnBackup: log.printBackup, OnError: log.printError, OnPoint: log.printPoint,
 	}, c.WithTokens)
+	if cause := context.Cause(ctx); errors.Is(cause, errRefused) {
+		return base.WithExitCode(base.ExitFailure, cause) // not ExitUsage, after which systemd would not restart the follower
+	}
 	if errors.Is(err, context.Canceled) {
 		return errors.New("interrupted: run the same command again to resume")
 	}
-	return err
+	return base.ExplainRefusal(ctx, err)
 }
+
+var errRefused = errors.New("no restore point can be stored")
 
 // followLog prints the events of a follower, which may occur concurrently.
 type followLog struct {
 	flags    base.OutputFlags
 	env      *base.Env
 	stopping context.Context
+	abort    context.CancelCauseFunc // ends stopping
 
-	mu        sync.Mutex
-	lastPoint time.Time // time of the last point that was printed; zero after an error
+	mu           sync.Mutex
+	lastPoint    time.Time // time of the last point that was printed; zero after an error
+	refusedSince time.Time // when the credentials were first refused since the last point or backup; otherwise zero
 }
 
 func (l *followLog) printPoint(r repository.PointReport) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	l.refusedSince = time.Time{}
 	if !l.flags.IsJSON() && r.Time.Sub(l.lastPoint) < time.Minute && l.stopping.Err() == nil {
 		return
 	}
@@ -92,12 +106,21 @@ func (l *followLog) printPoint(r repository.PointReport) {
 func (l *followLog) printBackup(m *backup.Manifest) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	l.refusedSince = time.Time{}
 	base.Printf(l.env.Stderr, "stored backup %s: %s, %s\n", m.ID, english.Plural(int(m.Keys), "key", ""), describeCoverage(m))
 }
 
+// printError also stops a follower whose credentials have long been refused. A supervisor then restarts it with its current environment.
 func (l *followLog) printError(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lastPoint = time.Time{}
-	base.Printf(l.env.Stderr, "warning: %v\n", err)
+	base.Printf(l.env.Stderr, "warning: %v\n", base.ExplainRefusal(l.stopping, err))
+	if l.refusedSince.IsZero() {
+		if base.FindRefusal(l.stopping, time.Now().Add(-base.RefusalGrace)) != nil {
+			l.refusedSince = time.Now()
+		}
+	} else if refusal := base.FindRefusal(l.stopping, l.refusedSince.Add(base.RefusalGrace)); refusal != nil {
+		l.abort(fmt.Errorf("%w, because %w", errRefused, refusal))
+	}
 }

@@ -105,7 +105,7 @@ func (r *rewinder) runAttempt(ctx context.Context) error {
 	}
 	creation := nodes.NewCreateOptions(r.env.Now(), node.Version())
 	if r.cluster = nodes; r.options.Past.Cluster != creation.Cluster {
-		return base.Usagef("the backup is of another cluster, and only its own cluster can be rewound: restore it without --rewind")
+		return r.refuseOtherCluster(ctx)
 	}
 	if _, err := nodes.Summarize(ctx, []int{0}); err != nil { // fetches how often each bucket was deleted
 		return err
@@ -126,6 +126,16 @@ func (r *rewinder) runAttempt(ctx context.Context) error {
 		return err
 	}
 	return r.rewindKeys(ctx, creation)
+}
+
+// refuseOtherCluster returns the error for a backup of another cluster, whose repository cannot hold this cluster's undo point.
+func (r *rewinder) refuseOtherCluster(ctx context.Context) error {
+	only, err := r.flags.resolveSelection(ctx, r.repository, r.options.Past)
+	if err != nil {
+		return base.Usagef("the backup is of another cluster, and only its own cluster can be rewound: %w", err)
+	}
+	return base.Usagef("the backup is of another cluster, and only its own cluster can be rewound: %s",
+		r.flags.adviseReplacement(r.options.Past, only, r.cluster.ID()))
 }
 
 // startJournal makes the homes list the selected keys that clients write. A single key needs only its guard.

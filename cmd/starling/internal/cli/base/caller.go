@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"io"
 	"io/fs"
 	"net"
 	"net/http"
@@ -35,7 +36,8 @@ type Caller struct {
 	Token      string         // access token; empty if there is none
 	Bearer     *bearer.Token  // attaches the access token to requests sent with HTTPClient
 
-	hasSecret bool // RootCAs and Token come from a cluster secret
+	hasSecret bool             // RootCAs and Token come from a cluster secret
+	files     *credentialFiles // nil unless the credentials are those of the command line
 }
 
 type callerKey struct{}
@@ -45,12 +47,17 @@ func WithCaller(ctx context.Context, c Caller) context.Context {
 	return context.WithValue(ctx, callerKey{}, c)
 }
 
-// CallerFrom returns the Caller in ctx. If there is none, it returns one that uses plain HTTP and no token.
+// CallerFrom returns the Caller in ctx, with the current contents of its credential files. If there is none, it returns
+// one that uses plain HTTP and no token.
 func CallerFrom(ctx context.Context) Caller {
-	if c, ok := ctx.Value(callerKey{}).(Caller); ok {
-		return c
+	c, ok := ctx.Value(callerKey{}).(Caller)
+	switch {
+	case !ok:
+		return NewCaller("")
+	case c.files != nil:
+		return c.files.refreshCaller()
 	}
-	return NewCaller("")
+	return c
 }
 
 // NewCaller returns a Caller that uses plain HTTP and sends the given access token, unless the token is
@@ -64,38 +71,58 @@ func NewCaller(token string) Caller {
 // URLFor returns the base URL of the node at address, with the scheme of the Caller in ctx.
 func URLFor(ctx context.Context, address string) string { return CallerFrom(ctx).Scheme + address }
 
-// AfterApply is a kong hook that loads the credentials and binds a context with the resulting Caller. The
-// Caller uses TLS if the command has a CA file, the cluster secret or an https endpoint.
+// AfterApply is a kong hook that loads the credentials and binds a context with the resulting Caller.
 func (r ClusterFlags) AfterApply(ctx context.Context, k *kong.Context, env *Env) error {
-	token, known, err := r.loadCredentials(env)
-	if err != nil {
-		return err
+	ctx, err := r.attachCaller(ctx, env)
+	if err == nil {
+		k.BindTo(ctx, (*context.Context)(nil))
 	}
-	caller := NewCaller(token)
-	caller.hasSecret = known != nil
+	return err
+}
+
+// attachCaller returns a context with a Caller that follows changes of the command's credential files.
+func (r ClusterFlags) attachCaller(ctx context.Context, env *Env) (context.Context, error) {
+	quiet := &Env{Getenv: env.Getenv, Stderr: io.Discard}
+	files := &credentialFiles{paths: r.listCredentialFiles(env), load: func() (Caller, error) { return r.loadCaller(quiet) }}
+	files.versions = statFiles(files.paths) // before the files are read, so that no change is missed
+	caller, err := r.loadCaller(env)
+	if err != nil {
+		return nil, err
+	}
+	if caller.Scheme == SchemeHTTPS {
+		for i, n := range r.Endpoint {
+			r.Endpoint[i] = ToHTTPS(n)
+		}
+	}
+	caller.files = files
+	files.current = caller
 	var warned sync.Once
-	ctx = bearer.OnExposure(WithCaller(ctx, caller), func(host string) {
+	return bearer.OnExposure(WithCaller(ctx, caller), func(host string) {
 		warned.Do(func() {
 			Printf(env.Stderr, "starling: warning: sending the access token to %s over unencrypted HTTP: "+
 				"to use HTTPS, give --ca the certificate that starling ca prints\n", host)
 		})
-	})
-	if r.CA != "" || known != nil || slices.ContainsFunc(r.Endpoint, IsHTTPS) {
-		roots, err := r.loadRootCAs(known)
-		if err != nil {
-			return err
-		}
-		for i, n := range r.Endpoint {
-			r.Endpoint[i] = ToHTTPS(n)
-		}
-		cfg := &tls.Config{RootCAs: roots}
-		if known != nil {
-			cfg.NextProtos = []string{secret.Protocol, "http/1.1"}
-		}
-		ctx = caller.WithTLS(ctx, cfg, r.hostNames())
+	}), nil
+}
+
+// loadCaller reads the credentials. The Caller uses TLS if the command has a CA file, the cluster secret or an https endpoint.
+func (r ClusterFlags) loadCaller(env *Env) (Caller, error) {
+	token, known, err := r.loadCredentials(env)
+	if err != nil {
+		return Caller{}, err
 	}
-	k.BindTo(ctx, (*context.Context)(nil))
-	return nil
+	caller := NewCaller(token)
+	caller.hasSecret = known != nil
+	if r.CA == "" && known == nil && !slices.ContainsFunc(r.Endpoint, IsHTTPS) {
+		return caller, nil
+	}
+	roots, err := r.loadRootCAs(known)
+	cfg := &tls.Config{RootCAs: roots}
+	if known != nil {
+		cfg.NextProtos = []string{secret.Protocol, "http/1.1"}
+	}
+	caller.enableTLS(cfg, r.hostNames())
+	return caller, err
 }
 
 // TokenVariable is the environment variable that holds an access token.
@@ -189,13 +216,18 @@ func (r ClusterFlags) hostNames() []string {
 // accepted if it is for one of the given hosts instead of the dialed address, because admin ports listen on
 // loopback, which few certificates include.
 func (c Caller) WithTLS(ctx context.Context, cfg *tls.Config, hosts []string) context.Context {
+	c.files = nil // they describe the other transport
+	c.enableTLS(cfg, hosts)
+	return WithCaller(ctx, c)
+}
+
+func (c *Caller) enableTLS(cfg *tls.Config, hosts []string) {
 	c.Scheme, c.RootCAs, c.HTTPClient = SchemeHTTPS, cfg.RootCAs, &http.Client{Transport: &http.Transport{
 		Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true, TLSClientConfig: cfg,
 		DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 			return dialTLS(ctx, cfg, network, address, hosts)
 		},
 	}}
-	return WithCaller(ctx, c)
 }
 
 // dialTLS opens a TLS connection to address. If the node's certificate does not cover the host in address,

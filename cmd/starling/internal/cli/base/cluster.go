@@ -153,6 +153,7 @@ func (r ClusterFlags) WithClient(ctx context.Context, fn func(*client.Client) er
 		return err
 	}
 	defer cl.Close()
+	defer UpdateCredentials(ctx, cl)()
 	return fn(cl)
 }
 

@@ -86,7 +86,7 @@ func Send(ctx context.Context, method, target string, content io.Reader) (io.Rea
 	caller := CallerFrom(ctx)
 	resp, err := caller.Bearer.Do(caller.HTTPClient.Do, req)
 	if err != nil {
-		return nil, NoResponseError(ctx, target, err)
+		return nil, caller.files.noteFailure(NoResponseError(ctx, target, err))
 	}
 	if resp.StatusCode/100 == 2 {
 		return resp.Body, nil
@@ -96,7 +96,7 @@ func Send(ctx context.Context, method, target string, content io.Reader) (io.Rea
 	if err != nil {
 		return nil, NoResponseError(ctx, target, err)
 	}
-	return nil, parseErrorResponse(target, resp.Status, body)
+	return nil, caller.files.noteFailure(parseErrorResponse(target, resp.Status, body))
 }
 
 // NoResponseError returns the error for a node that did not respond, is not trusted, or whose response was cut short. Its

@@ -132,6 +132,7 @@ func (c *ImportCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	defer im.client.Close()
+	defer base.UpdateCredentials(ctx, im.client)()
 	began := env.Now()
 	t.forEachFile(ctx, c.Parallel, func(f regularFile) { im.importFile(ctx, f) })
 	im.progress.Close()

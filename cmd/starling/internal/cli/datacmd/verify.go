@@ -96,6 +96,7 @@ func (c *VerifyCmd) verifyThrough(ctx context.Context, env *base.Env, t *fileTre
 		return verifyResult{}, err
 	}
 	defer cl.Close()
+	defer base.UpdateCredentials(ctx, cl)()
 	read := client.Read{N: c.N, R: c.R, Timeout: c.Timeout}
 	var mu sync.Mutex
 	result, unresponsive := verifyResult{Node: n.Name, Alive: true}, 0

@@ -2,7 +2,9 @@ package datacmd
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -11,6 +13,8 @@ import (
 	"os/exec"
 	"strconv"
 	"strings"
+	"sync"
+	"time"
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
@@ -60,18 +64,28 @@ func (c *WatchCmd) Run(ctx context.Context, env *base.Env) error {
 		}
 		what.Cursor = strings.TrimSpace(string(text))
 	}
-	cl, err := c.NewClient(ctx, func(err error) { base.Printf(env.Stderr, "starling: %v; trying again\n", err) })
+	watching, abort := context.WithCancelCause(ctx)
+	defer abort(nil)
+	var distrust distrustTimer
+	cl, err := c.NewClient(ctx, func(err error) {
+		base.Printf(env.Stderr, "starling: %v; trying again\n", err)
+		if distrust.hasExpired(err, time.Now()) {
+			abort(err)
+		}
+	})
 	if err != nil {
 		return err
 	}
 	defer cl.Close()
-	for e, err := range cl.Watch(ctx, c.Bucket, what) {
+	defer base.UpdateCredentials(ctx, cl)()
+	for e, err := range cl.Watch(watching, c.Bucket, what) {
 		switch {
 		case ctx.Err() != nil:
 			return nil
 		case err != nil:
-			return err
+			return cmp.Or(context.Cause(watching), err)
 		}
+		distrust.reset()
 		if err := c.handleEvent(ctx, env, e); err != nil {
 			return err
 		}
@@ -83,6 +97,33 @@ func (c *WatchCmd) Run(ctx context.Context, env *base.Env) error {
 		}
 	}
 	return nil
+}
+
+// distrustTimer measures for how long every attempt has failed on a node's certificate.
+type distrustTimer struct {
+	mu          sync.Mutex
+	first, last time.Time
+}
+
+// hasExpired records a failed attempt, and reports whether the watch should give up. A pause between failures means that an
+// attempt has succeeded.
+func (d *distrustTimer) hasExpired(err error, now time.Time) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if _, distrusted := errors.AsType[*tls.CertificateVerificationError](err); !distrusted {
+		return false
+	}
+	if now.Sub(d.last) > base.RefusalGrace/2 {
+		d.first = now
+	}
+	d.last = now
+	return now.Sub(d.first) >= base.RefusalGrace
+}
+
+func (d *distrustTimer) reset() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.last = time.Time{}
 }
 
 // handleEvent prints an event, or runs the --exec command for it.
