@@ -5,7 +5,9 @@ import (
 	"cmp"
 	"encoding/json"
 	"maps"
+	"slices"
 	"strconv"
+	"time"
 
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
@@ -98,6 +100,17 @@ type Partial struct {
 	HasOwnN bool `json:"own_n,omitempty"`
 	// KeptAt is the time, in Unix milliseconds, before which the unread records have every write. It is 0 if no such time is known.
 	KeptAt int64 `json:"kept_at,omitempty"`
+}
+
+// FindOldest returns the time before which the backup has every write of a bucket, apart from its gaps. In a fold, that may be
+// later than Time, which unread records of any bucket hold back.
+func (m *Manifest) FindOldest(name string) time.Time {
+	factors := m.ParseFactors()
+	mayBeUnread := func(p Part) bool { return p.HasOwnN || Unread{p.UnreadN, factors}.HasBucket(name) }
+	if m.ReadAt.IsZero() || slices.ContainsFunc(m.Parts, mayBeUnread) {
+		return m.Time
+	}
+	return m.ReadAt
 }
 
 // Kept describes how the unread records of a partition relate to the earlier backup.

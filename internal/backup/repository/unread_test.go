@@ -88,7 +88,8 @@ func TestEmptyUnreadBucketStopsNoOther(t *testing.T) {
 		if f.awaitPoint(); f.store.lists.Load() != lists {
 			t.Error("the follower has read the repository, although no record is unread")
 		}
-		if m := f.checkLatest(nil); m.Time.After(before.at) || !m.ReadAt.After(before.at) {
+		if m := f.checkLatest(nil); m.Time.After(before.at) || m.FindOldest("cache").After(before.at) ||
+			!m.FindOldest("b").After(before.at) {
 			t.Errorf("the replica failed at %v, but the point claims %v for all buckets, and %v for the others", before.at, m.Time, m.ReadAt)
 		}
 		if f.stop() == nil {

@@ -86,8 +86,9 @@ func mayHaveMissed(older *backup.Manifest, d *repository.KeyDifference) bool {
 	for i := range d.Older {
 		saved[d.Older[i].Key] = true
 	}
+	began := kv.Instant(cmp.Or(older.ReadAt, older.Time).UnixMilli())
 	return slices.ContainsFunc(d.Newer, func(r backup.Record) bool {
 		written, isVisible := r.Record.LastShown()
-		return isVisible && !saved[r.Key] && (written < kv.Instant(older.Time.UnixMilli()) || int(r.Record.NMax) <= len(older.Unreachable))
+		return isVisible && !saved[r.Key] && (written < began || int(r.Record.NMax) <= len(older.Unreachable))
 	})
 }

@@ -250,6 +250,9 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	defer v.ClosePoints()
+	if c.Bucket != nil || c.Database != nil {
+		c.findBucket = c.findSelectedBucket
+	}
 	m, err := c.openBackup(ctx, env, v)
 	if err != nil {
 		return err
@@ -633,6 +636,7 @@ func (c *backupGetCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	defer v.ClosePoints()
+	c.findBucket = func(*backup.Manifest) string { return c.Key.Bucket }
 	m, err := c.openBackup(ctx, env, v)
 	if err != nil {
 		return err

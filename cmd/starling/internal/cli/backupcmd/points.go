@@ -19,6 +19,9 @@ const latestPoint = "latest"
 type backupIDFlag struct {
 	At         string `placeholder:"ID|TIME" help:"A backup's ID, a time with a zone, or latest for the last restore point. Default: the latest backup."` //nolint:lll // a struct tag cannot be split
 	AllowOlder bool   `help:"Accept a restore point that is more than a minute older than the time in --at."`
+
+	// findBucket is set if the command needs only one bucket of a backup, and returns its name.
+	findBucket func(*backup.Manifest) string
 }
 
 // openBackup returns the selected backup. The caller must call v.ClosePoints.
@@ -54,13 +57,27 @@ func (f backupIDFlag) openPoint(ctx context.Context, env *base.Env, v *repositor
 		return nil, fmt.Errorf("%w or restore point for --at %s in %v: see starling backup list", repository.ErrNoBackup, f.At, v)
 	}
 	base.Printf(env.Stderr, "restore point %s has every write before %s\n", formatRestorable(p.Ended), p.Oldest.UTC().Format(time.RFC3339))
-	if err := history.CheckPoint(p, at); err != nil && !f.AllowOlder {
-		return nil, fmt.Errorf("%w: choose another time from starling backup list, or add --allow-older", err)
+	const remedy = "%w: choose another time from starling backup list, or add --allow-older"
+	problem := history.CheckPoint(p, at)
+	if problem != nil && !f.AllowOlder && (f.findBucket == nil || repository.IsLost(problem)) {
+		return nil, fmt.Errorf(remedy, problem)
 	}
 	if m, err = v.OpenPoint(ctx, p); repository.IsLost(err) {
 		err = fmt.Errorf("%w: choose an earlier time, or a backup from starling backup list", err)
 	}
-	return m, err
+	if err != nil || f.findBucket == nil {
+		return m, err
+	}
+	// The point may be old only because the replicas of another bucket were down.
+	if name := f.findBucket(m); m.FindOldest(name).After(m.Time) {
+		p.Oldest = m.ReadAt
+		base.Printf(env.Stderr, "in bucket %s, it has every write before %s\n", name, p.Oldest.UTC().Format(time.RFC3339))
+		problem = history.CheckPoint(p, at)
+	}
+	if problem != nil && !f.AllowOlder {
+		return nil, fmt.Errorf(remedy, problem)
+	}
+	return m, nil
 }
 
 // reopenBackup returns the backup or restore point with the given ID. The caller must call v.ClosePoints.

@@ -77,3 +77,11 @@ func (f selectionFlags) resolveSelection(ctx context.Context, v *repository.Repo
 	}
 	return s, err
 }
+
+// findSelectedBucket returns the name that the bucket in --bucket or --database has in a backup.
+func (f selectionFlags) findSelectedBucket(m *backup.Manifest) string {
+	if f.Bucket != nil {
+		return *f.Bucket
+	}
+	return bucket.RedisBucket(int(*f.Database), parseBuckets(m.Buckets).has)
+}
