@@ -32,10 +32,13 @@ func TestRootKeepsOwner(t *testing.T) {
 			t.Fatal(err)
 		}
 		err := filepath.Walk(c.path, func(path string, info fs.FileInfo, err error) error {
-			if err == nil && info.Sys().(*syscall.Stat_t).Uid != c.owner {
+			if err != nil {
+				return err
+			}
+			if stat, ok := info.Sys().(*syscall.Stat_t); !ok || stat.Uid != c.owner {
 				t.Errorf("%s does not belong to user %d", path, c.owner)
 			}
-			return err
+			return nil
 		})
 		if err != nil {
 			t.Fatal(err)

@@ -37,7 +37,7 @@ func (h History) selectKept(r Retention, now time.Time) map[string]bool {
 	first, _ := h.FindPoint(start)
 	needsBase := h.selectNeededChains(start, now)
 	regular := slices.DeleteFunc(slices.Clone(h.Backups), func(b ListEntry) bool { return b.Err == nil && b.IsUndoPoint })
-	left, scheduledLeft := r.Keep, r.Keep
+	room := keepBudget{all: r.Keep, scheduled: r.Keep}
 	for i, b := range slices.Backward(regular) {
 		isScheduled := b.Err == nil && b.Chain == nil
 		b.Manifest = cmp.Or(b.Manifest, new(backup.Manifest)) // for an unreadable backup, only the time of its file is known
@@ -50,16 +50,23 @@ func (h History) selectKept(r Retention, now time.Time) map[string]bool {
 			isBase, needsBase[b.Chain.Chain] = true, false
 		}
 		isLast := i == len(regular)-1 // with a wrong key, no backup is readable, and none is a base
-		kept[b.File] = isBase || isLast || left > 0 || (isScheduled && scheduledLeft > 0)
-		if isBase && r.Window > 0 {
-			continue
-		}
-		if left--; isScheduled {
-			scheduledLeft--
-		}
+		// The base of the window stays in addition to r.Keep.
+		kept[b.File] = (isBase && r.Window > 0) || room.takeSlot(isScheduled) || isBase || isLast
 	}
 	h.keepUndoPoints(kept, now)
 	return kept
+}
+
+// keepBudget holds how many more backups of any kind, and how many more scheduled ones, [Retention.Keep] retains.
+type keepBudget struct{ all, scheduled int }
+
+// takeSlot counts the next older backup, and reports whether it is retained.
+func (k *keepBudget) takeSlot(isScheduled bool) bool {
+	if k.all--; isScheduled {
+		k.scheduled--
+		return k.scheduled >= 0
+	}
+	return k.all >= 0
 }
 
 // keepUndoPoints adds the undo points to kept that are recent, or newer than a kept backup.

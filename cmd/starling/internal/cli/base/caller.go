@@ -121,8 +121,7 @@ func (r ClusterFlags) loadCaller(env *Env) (Caller, error) {
 	if known != nil {
 		cfg.NextProtos = []string{secret.Protocol, "http/1.1"}
 	}
-	caller.enableTLS(cfg, r.hostNames())
-	return caller, err
+	return caller.switchToTLS(cfg, r.hostNames()), err
 }
 
 // TokenVariable is the environment variable that holds an access token.
@@ -217,17 +216,17 @@ func (r ClusterFlags) hostNames() []string {
 // loopback, which few certificates include.
 func (c Caller) WithTLS(ctx context.Context, cfg *tls.Config, hosts []string) context.Context {
 	c.files = nil // they describe the other transport
-	c.enableTLS(cfg, hosts)
-	return WithCaller(ctx, c)
+	return WithCaller(ctx, c.switchToTLS(cfg, hosts))
 }
 
-func (c *Caller) enableTLS(cfg *tls.Config, hosts []string) {
+func (c Caller) switchToTLS(cfg *tls.Config, hosts []string) Caller {
 	c.Scheme, c.RootCAs, c.HTTPClient = SchemeHTTPS, cfg.RootCAs, &http.Client{Transport: &http.Transport{
 		Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true, TLSClientConfig: cfg,
 		DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 			return dialTLS(ctx, cfg, network, address, hosts)
 		},
 	}}
+	return c
 }
 
 // dialTLS opens a TLS connection to address. If the node's certificate does not cover the host in address,
