@@ -188,6 +188,7 @@ func TestStandbyUndoesUnfinishedStep(t *testing.T) {
 			return !slices.ContainsFunc(r.owners[:3], func(m *machine) bool { return m.process != nil })
 		})
 		r.loseRepository(r.machines...)
+		r.expectState(m, before, "connection refused")
 		r.expectPromotion(m, true, before)
 		r.expectServed(m)
 	})

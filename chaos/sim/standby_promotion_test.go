@@ -99,6 +99,7 @@ func TestStandbyNeverGoesBack(t *testing.T) {
 				r.check(r.primary.Put(r.t.Context(), early, []byte("damage")))
 				r.removeFiles(r.listFiles("backups/", firstBackups...)) // so that a node cannot reload a point that it has given up
 				r.expectRefusal(m, "checksum")
+				r.expectState(m, want, "checksum")
 			} else {
 				want = r.primary.state
 			}
