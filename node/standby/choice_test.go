@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -16,15 +17,14 @@ import (
 
 func buildPoint(number uint64) *Point {
 	at := time.Unix(int64(number), 0)
-	link := backup.Link{Chain: "chain", Number: number, File: fmt.Sprint(number)}
+	link := backup.Link{Chain: "chain", Number: number, File: strconv.FormatUint(number, 10)}
 	return &Point{Position: repository.Position{Cluster: "primary", Link: link, Oldest: at, Ended: at}}
 }
 
 // buildReports describes nodes that hold the given points. Those of this release can go back to point 1.
 func buildReports(t *testing.T, numbers []uint64, oldNodes ...int) (reports, ring.View) {
 	t.Helper()
-	var all reports
-	var members []ring.Member
+	all, members := make(reports, 0, len(numbers)), make([]ring.Member, 0, len(numbers))
 	for i, number := range numbers {
 		r := report{id: kv.NodeID(i + 1), Status: NodeStatus{State: StateFollowing, Point: buildPoint(number)}}
 		if !slices.Contains(oldNodes, i) {

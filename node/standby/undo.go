@@ -61,12 +61,11 @@ func (e undoEntry) nameChunk(i int) string {
 
 // storeUnsynced sets a metadata entry, or removes it if value is nil.
 func storeUnsynced(ctx context.Context, store *storage.Store, name string, value []byte) error {
-	run := func(tx *storage.Tx) error {
-		tx.SetMeta(name, value)
-		return nil
-	}
 	return storage.Wait(ctx, func(done func(error)) error {
-		return store.SubmitStep(storage.Step{Size: len(value), FreesSpace: value == nil, Run: run, Done: done})
+		return store.SubmitStep(storage.Step{Size: len(value), FreesSpace: value == nil, Done: done, Run: func(tx *storage.Tx) error {
+			tx.SetMeta(name, value)
+			return nil
+		}})
 	})
 }
 
