@@ -34,6 +34,9 @@ type Manifest struct {
 	ReadAt time.Time `json:"read_at,omitzero"`
 	// Chain is the backup's position among the segments of the follower that stored it, if one did.
 	Chain *Link `json:"chain,omitempty"`
+	// Generation is inherited from the backup on which this one builds, and rises with a full backup or a repair. It is zero in
+	// backups of releases before 0.7.
+	Generation uint64 `json:"generation,omitempty"`
 	// Hashes is the [merkle.HashVersion] of the Merkle trees.
 	Hashes int    `json:"hash_version"`
 	Parts  []Part `json:"partitions"`

@@ -161,6 +161,17 @@ func (v *Versions) FindStalePacks() map[int]bool {
 	return stale
 }
 
+// FindPacks returns the packs that match.
+func (v *Versions) FindPacks(matches func(Pack) bool) map[int]bool {
+	found := make(map[int]bool)
+	for i, p := range v.packs {
+		if matches(p.Pack) {
+			found[i] = true
+		}
+	}
+	return found
+}
+
 // DropPacks removes the entries that refer to the packs.
 func (v *Versions) DropPacks(packs map[int]bool) {
 	for i := range packs {

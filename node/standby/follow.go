@@ -51,6 +51,7 @@ func (l *loader) followLatest(ctx, reading context.Context, isThorough bool) err
 	}
 	before = m.at.Link
 	routes, problem := l.tail.FindRoutes(reading, m.at)
+	m.at = l.tail.Ranking().CorrectTimes(m.at)
 	m.hadTokens = m.hadTokens || slices.ContainsFunc(routes, func(r *repository.Route) bool { return r.HasTokens })
 	problem = cmp.Or(l.tryRoutes(ctx, reading, routes, isThorough || time.Since(l.advanced) > maxIdle), problem)
 	if m.isExact && m.at.Link != before {

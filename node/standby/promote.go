@@ -10,6 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/base/deadline"
 )
 
@@ -67,12 +68,20 @@ func (s *Standby) tryPromote(ctx context.Context, isForced bool) (*Point, error)
 		isForced: isForced, isRepositoryUsable: isResponsive && reference.Status.Problem == "",
 	})
 	if err == nil && !isForced {
-		err = all.checkLosses(view, st.findSmallestN(), p, st.hadTokens)
+		err = cmp.Or(checkNewest(st.activity.Ranking, p), all.checkLosses(view, st.findSmallestN(), p, st.hadTokens))
 	}
 	if err = cmp.Or(all.checkSettings(reference.Primary), err); err != nil {
 		return nil, err
 	}
 	return s.agreeOnPoint(ctx, p)
+}
+
+// checkNewest refuses a point that only a wrong clock may have made the latest.
+func checkNewest(r repository.Ranking, p *Point) error {
+	if err := r.CheckNewest(p.Position); err != nil {
+		return fmt.Errorf("%w: run starling backup create on the primary and try again, or add --force", err)
+	}
+	return nil
 }
 
 var (

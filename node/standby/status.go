@@ -87,13 +87,14 @@ func (s *Standby) buildReport() report {
 	case st.isCatchingUp:
 		n.State, n.Target = StateLoading, st.target
 	}
+	var clockProblem error
 	if st.point != nil {
-		n.Lag = max(0, time.Since(st.point.Oldest).Seconds())
+		n.Lag, clockProblem = max(0, time.Since(st.point.Oldest).Seconds()), repository.CheckNotFuture(st.point.Ended, time.Now())
 	}
 	if st.problem != nil {
 		n.Problem = st.problem.Error()
 	}
-	if err := cmp.Or(st.diskProblem, st.settingsProblem); err != nil {
+	if err := cmp.Or(st.diskProblem, st.settingsProblem, clockProblem); err != nil {
 		n.Warning = err.Error()
 	}
 	return report{

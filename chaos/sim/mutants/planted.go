@@ -65,7 +65,7 @@ func bugs() []plantedBug {
 		trackingBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(), scheduleBugs(),
-		smallNBugs(), segmentBugs(), restorePointBugs(), standbyBugs(), linkBugs(), undoBugs(),
+		smallNBugs(), segmentBugs(), restorePointBugs(), repositoryBugs(), standbyBugs(), linkBugs(), undoBugs(),
 		broadcastBugs(), trimBugs(), budgetBugs(),
 	)
 }

@@ -27,8 +27,8 @@ func restorePointBugs() []plantedBug {
 		{
 			name: "a backup compacts packs with unread records", breaks: kept,
 			pkg: repository, test: "TestBackupKeepsUnreadRecords", file: "internal/backup/repository/create.go",
-			old: "case r.keepsPacks && r.isCompacting:",
-			new: "case false:",
+			old: "if r.keepsPacks && r.isCompacting {",
+			new: "if false {",
 		},
 		{
 			name: "a restore point claims the writes of unread records", breaks: complete,

@@ -24,6 +24,9 @@
 {{- $create = append $create "--with-tokens" }}
 {{- end }}
 {{- $steps := list $create (list "backup" "verify" $backup.repository) }}
+{{- if $backup.follow }}
+{{- $steps = append $steps (list "backup" "verify" $backup.repository "--at=latest") }}
+{{- end }}
 {{- if $backup.keep }}
 {{- $prune := list "backup" "prune" $backup.repository (printf "--keep=%d" (int $backup.keep)) }}
 {{- if $backup.follow }}
@@ -127,7 +130,7 @@ volumes:
 {{- $root := first . }}
 {{- $args := last . }}
 {{- $backup := $root.Values.backup -}}
-- name: {{ index $args 1 }}
+- name: {{ index $args 1 }}{{ if has "--at=latest" $args }}-latest{{ end }}
   image: {{ $root.Values.image | quote }}
   imagePullPolicy: {{ $root.Values.imagePullPolicy }}
   args: {{ toJson $args }}

@@ -10,15 +10,21 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// NewCreateOptions returns the initial options for a backup of the cluster that begins at the given time.
-func (s *Client) NewCreateOptions(now time.Time, release string) repository.CreateOptions {
-	return repository.CreateOptions{Manifest: backup.Manifest{Cluster: s.ID(), Time: now.UTC(), Release: release}, Space: s.Space()}
+// NewCreateOptions returns the initial options for a backup of the cluster that begins now. They use the cluster's clock, for which
+// the local time is only the first estimate.
+func (s *Client) NewCreateOptions(ctx context.Context, local time.Time, release string) repository.CreateOptions {
+	c := newClock(local)
+	s.adjustClock(ctx, c, 1)
+	return repository.CreateOptions{Manifest: backup.Manifest{Cluster: s.ID(), Time: c.Now(), Release: release}, Space: s.Space(), Now: c.Now}
 }
 
 // CreateBackup backs up the cluster into v, and notifies the nodes. recorded reports whether any node has noted the backup.
 func (s *Client) CreateBackup(
 	ctx context.Context, v *repository.Repository, creation repository.CreateOptions, withTokens bool,
 ) (m *backup.Manifest, recorded bool, err error) {
+	if creation.Time, err = v.ChooseStart(ctx, creation.Now); err != nil {
+		return nil, false, err
+	}
 	// Record how many times each bucket has been deleted; Summarize fetches these counts as a side effect. A
 	// restore compares them with the current counts to find buckets that were deleted since. Fetch them
 	// before any data, so that a delete during the backup is detected too.
@@ -36,15 +42,24 @@ func (s *Client) CreateBackup(
 	return m, s.reportBackup(ctx, schema.BackupInfo{Time: m.Time, Complete: len(m.Unreachable) == 0}, m.Gaps()), nil
 }
 
-// Follow stores restore points of the cluster in v until ctx is done, and notifies the nodes of them. It sets o.Source and o.Cluster.
+// Follow stores restore points of the cluster in v until ctx is done, and notifies the nodes of them. It sets o.Source and o.Cluster,
+// and replaces the local clock o.Now with the cluster's.
 func (s *Client) Follow(ctx context.Context, v *repository.Repository, o repository.FollowOptions, withTokens bool) error {
 	points := make(chan repository.PointReport, 1)
 	var reporter sync.WaitGroup
 	reporter.Go(func() { s.reportPoints(ctx, points) })
 	defer reporter.Wait()
 	defer close(points)
+	if o.Now == nil {
+		o.Now = time.Now
+	}
+	c := newClock(o.Now())
+	s.adjustClock(ctx, c, 1)
+	tracking, stopTracking := context.WithCancel(ctx)
+	defer stopTracking()
+	reporter.Go(func() { s.trackClock(tracking, c) })
 	onPoint := o.OnPoint
-	o.Source, o.Cluster = changeSource{Client: s, withTokens: withTokens}, s.ID()
+	o.Source, o.Cluster, o.Now = changeSource{Client: s, withTokens: withTokens}, s.ID(), c.Now
 	o.OnPoint = func(p repository.PointReport) {
 		onPoint(p)
 		select {

@@ -23,6 +23,8 @@ type Network interface {
 	FindMembers(ctx context.Context, state schema.Cluster) []Member
 	// Call sends a request without a body, and decodes the JSON response. A timeout of 0 selects the default for short requests.
 	Call(ctx context.Context, timeout time.Duration, method, target string, into any) error
+	// FetchDate sends a GET request, and returns the time in the Date header of the response.
+	FetchDate(ctx context.Context, target string) (time.Time, error)
 	// Put sends a PUT request, and returns the whole response.
 	Put(ctx context.Context, target string, content []byte) ([]byte, error)
 	// Open sends a GET request whose response may be of any length. A read fails after idleTimeout without data.

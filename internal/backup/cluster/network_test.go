@@ -66,6 +66,10 @@ func (n *testNetwork) Call(ctx context.Context, timeout time.Duration, method, t
 	return errors.Join(json.NewDecoder(body).Decode(into), body.Close())
 }
 
+func (*testNetwork) FetchDate(context.Context, string) (time.Time, error) {
+	return time.Now().Truncate(time.Second), nil
+}
+
 func (n *testNetwork) Put(ctx context.Context, target string, content []byte) ([]byte, error) {
 	body, err := n.send(ctx, 0, http.MethodPut, target, content)
 	if err != nil {

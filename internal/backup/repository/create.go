@@ -10,6 +10,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/klauspost/compress/zstd"
@@ -44,6 +45,8 @@ type CreateOptions struct {
 	Space backup.Space
 	// Full writes all records anew instead of reusing the last backup's files, which may be damaged.
 	Full bool
+	// Now reads the cluster's clock. If it is nil, the local clock is used.
+	Now func() time.Time
 	// Done reports progress with the number of partitions just finished. It may be called concurrently.
 	Done func(partitions int)
 	// Confirm, if not nil, receives the finished backup before it has an ID. After an error, the backup is not listed.
@@ -82,6 +85,9 @@ type creation struct {
 	source   Source
 	base     *backup.Manifest // the last backup, or the checkpoint of an interrupted one; nil if there is neither
 	parentID string           // ID of the last backup, whose files this one refers to
+	packs    packListing
+	// foundLoss means that the base has lost a file, whose records this backup writes again.
+	foundLoss atomic.Bool
 
 	mu             sync.Mutex
 	lastCheckpoint time.Time
@@ -91,6 +97,9 @@ type creation struct {
 // interrupted backup.
 func (v *Repository) Create(ctx context.Context, source Source, c CreateOptions) (*backup.Manifest, error) {
 	b := &creation{Repository: v, CreateOptions: c, source: source, lastCheckpoint: time.Now()}
+	if b.Now == nil {
+		b.Now = time.Now
+	}
 	if _, _, err := v.Key.encrypt(nil); err != nil { // detect an unusable key before reading any data
 		return nil, err
 	}
@@ -122,6 +131,11 @@ func (v *Repository) Create(ctx context.Context, source Source, c CreateOptions)
 // get one index.
 func (b *creation) prepare(ctx context.Context) error {
 	resumes, err := b.chooseBase(ctx)
+	if err == nil && b.fold != nil {
+		b.packs = b.fold.packs
+	} else if err == nil && b.base != nil {
+		b.packs, err = b.listPacks(ctx)
+	}
 	if err == nil {
 		err = b.RemovePartial(time.Now().Add(-orphanAge))
 	}
@@ -165,27 +179,57 @@ func (b *creation) chooseBase(ctx context.Context) (resumes bool, err error) {
 		b.base, b.parentID = b.fold.point.base, b.fold.point.base.ID
 		return false, nil
 	}
-	last, err := b.latestIntact(ctx)
-	if err != nil && !errors.Is(err, ErrNoBackup) {
-		return false, fmt.Errorf("read the last backup: %w", err)
-	}
-	b.base = last
-	interrupted, err := b.loadCheckpoint(ctx)
-	if errors.Is(err, errUnavailable) {
+	last, err := b.findParent(ctx)
+	if err != nil {
 		return false, err
 	}
-	if resumes = err == nil && !b.Full && (last == nil || interrupted.Time.After(last.Time)); resumes {
-		b.base = interrupted
+	interrupted, err := b.loadCheckpoint(ctx)
+	switch {
+	case errors.Is(err, errUnavailable):
+		return false, err
+	case b.Full:
+		b.Generation++
+		return false, nil
+	case last != nil:
+		b.base, b.parentID = last, last.ID
+	}
+	// An interrupted full backup has a higher generation. It is finished even if a follower has stored a fold since.
+	resumes = err == nil && interrupted.Generation >= b.Generation &&
+		(last == nil || interrupted.Time.After(last.Time) || interrupted.Generation > last.Generation)
+	if !resumes {
+		return false, nil
+	}
+	b.base, b.Generation = interrupted, interrupted.Generation
+	return true, b.checkCluster(interrupted)
+}
+
+// findParent sets b.Generation to the current generation, and returns its latest backup, or nil if it has none.
+func (b *creation) findParent(ctx context.Context) (last *backup.Manifest, err error) {
+	if b.Generation, err = b.loadGeneration(ctx); err != nil {
+		return nil, err
+	}
+	if last, err = b.latestIntact(ctx, 0); err == nil {
+		if err := b.checkCluster(last); err != nil {
+			return nil, err
+		}
+		if last.Generation < b.Generation {
+			last, err = b.latestIntact(ctx, b.Generation)
+		}
 	}
 	switch {
-	case b.base != nil && (b.base.Cluster != b.Cluster || b.base.Space() != b.Space):
-		return false, ErrOtherCluster
-	case b.Full:
-		b.base = nil
-	case last != nil:
-		b.parentID = last.ID
+	case err == nil:
+		b.Generation = last.Generation
+	case !errors.Is(err, ErrNoBackup):
+		return nil, fmt.Errorf("read the last backup: %w", err)
 	}
-	return resumes, nil
+	return last, nil
+}
+
+func (b *creation) checkCluster(m *backup.Manifest) error {
+	if m.Cluster != b.Cluster || m.Space() != b.Space {
+		return ErrOtherCluster
+	}
+	return nil
 }
 
 // estimateRecords extrapolates the number of records from a few partitions. Hashing spreads the records
@@ -306,13 +350,13 @@ func (r *spanReader) readSnapshots(ctx context.Context, partitions []int) error 
 		r.summaries[summaries[i].Partition-r.span.First] = summaries[i]
 	}
 	r.keepsPacks = r.keepsPacks || slices.ContainsFunc(summaries, hasUnread)
-	switch {
-	case r.keepsPacks && r.isCompacting:
+	if r.keepsPacks && r.isCompacting {
 		return errCompacting
-	case r.update != nil:
-	case r.span.IsCounted(r.Time) && !slices.ContainsFunc(summaries, func(l backup.Summary) bool { return !r.Parts[l.Partition].Matches(l) }):
-		return nil
-	default:
+	}
+	if r.update == nil {
+		if isReusable, err := r.canReuseSpan(ctx, summaries); isReusable || err != nil {
+			return err
+		}
 		if err := r.startUpdate(ctx); err != nil {
 			return err
 		}
@@ -336,10 +380,19 @@ func (r *spanReader) readSnapshots(ctx context.Context, partitions []int) error 
 	return r.flush(ctx)
 }
 
+// canReuseSpan reports whether the span is unchanged since the last backup, and still has its files.
+func (r *spanReader) canReuseSpan(ctx context.Context, summaries []backup.Summary) (bool, error) {
+	if !r.span.IsCounted(r.Time) || slices.ContainsFunc(summaries, func(l backup.Summary) bool { return !r.Parts[l.Partition].Matches(l) }) {
+		return false, nil
+	}
+	return r.isSpanIntact(ctx, r.span)
+}
+
 // startUpdate loads the entries of the last backup that the new one can reuse.
 func (r *spanReader) startUpdate(ctx context.Context) error {
 	old := backup.NewVersions(r.Space, r.span, r.spill.storeBlock)
-	if err := r.loadIndexes(ctx, r.base, r.span, old); err != nil {
+	isDamaged, err := r.loadIndexes(ctx, r.base, r.span, old)
+	if err != nil {
 		return err
 	}
 	if !r.keepsPacks {
@@ -347,14 +400,24 @@ func (r *spanReader) startUpdate(ctx context.Context) error {
 		old.DropPacks(stale)
 		r.isCompacting = len(stale) > 0
 	}
+	lost := old.FindPacks(r.packs.lacksPack)
+	old.DropPacks(lost)
 	for _, name := range old.ListUnoutlinedPacks() {
 		err := r.readPack(ctx, name, func(record backup.Record) error {
 			old.AddOutline(record)
 			return nil
 		})
-		if err != nil && !IsLost(err) { // the outlines of lost records stay unknown
+		switch {
+		case IsLost(err) && r.fold == nil:
+			isDamaged = true
+			old.DropPacks(old.FindPacks(func(p backup.Pack) bool { return p.Name == name }))
+		case IsLost(err) && r.Chain == nil: // a temporary fold serves the intact records; the outlines of the others stay unknown
+		case err != nil:
 			return err
 		}
+	}
+	if isDamaged || len(lost) > 0 {
+		r.foundLoss.Store(true)
 	}
 	r.update = backup.NewUpdate(old)
 	return nil
@@ -432,21 +495,23 @@ func (r *spanReader) storeIndex(ctx context.Context) (s backup.Span, parts []bac
 }
 
 // loadIndexes adds the indexes of the backup m that cover the partitions in s. It skips damaged index files, so that
-// their records are written again.
-func (v *Repository) loadIndexes(ctx context.Context, m *backup.Manifest, s backup.Span, into *backup.Versions) error {
+// their records are written again, and reports whether there were any.
+func (v *Repository) loadIndexes(ctx context.Context, m *backup.Manifest, s backup.Span, to *backup.Versions) (isDamaged bool, _ error) {
 	// When the span of one large partition is divided, its empty parts must not each parse the whole index.
 	if m == nil || !slices.ContainsFunc(m.Parts[s.First:s.Last+1], func(p backup.Part) bool { return p.Records > 0 }) {
-		return nil
+		return false, nil
 	}
 	for _, old := range m.Spans {
 		if old.Last < s.First || old.First > s.Last {
 			continue
 		}
-		if err := v.expandIndex(ctx, old, into.AddIndex); err != nil && !IsLost(err) {
-			return err
+		err := v.expandIndex(ctx, old, to.AddIndex)
+		if err != nil && !IsLost(err) {
+			return false, err
 		}
+		isDamaged = isDamaged || err != nil
 	}
-	return nil
+	return isDamaged, nil
 }
 
 // finishSpan records in the manifest that span i, a range of partitions, has been backed up. If the span is unchanged, parts is nil.
@@ -505,13 +570,21 @@ func (b *creation) commit(ctx context.Context) (*backup.Manifest, error) {
 	if b.parentID != "" && !slices.ContainsFunc(all, func(f File) bool { return idOf(f.Name) == b.parentID }) {
 		return nil, errors.Join(errPruned, b.removeCheckpoint(ctx))
 	}
-	b.ID, b.Ended = nextID(all, b.Time), cmp.Or(b.Ended, time.Now().UTC())
+	b.ID, b.Ended = nextID(all, b.Time), cmp.Or(b.Ended, slices.MaxFunc([]time.Time{b.Time, b.Now().UTC()}, time.Time.Compare))
+	if b.foundLoss.Load() && b.fold == nil { // a follower may still build on the lost file
+		b.Generation++
+	}
 	text, err := b.Encode()
 	if err != nil {
 		return nil, err
 	}
 	if _, _, err := b.storeFile(ctx, manifestDir, b.ID+"_", compress(text)); err != nil {
 		return nil, err
+	}
+	if b.fold == nil && b.Generation > 0 {
+		if err := b.raiseGeneration(ctx, b.Generation); err != nil {
+			return nil, fmt.Errorf("backup %s is stored, but later ones may not build on it: %w", b.ID, err)
+		}
 	}
 	// Ignore the error, because the credentials may not allow deletes. A leftover checkpoint is harmless: the
 	// next backup ignores it unless it is newer than this backup.

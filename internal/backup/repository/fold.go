@@ -24,6 +24,7 @@ type fold struct {
 	// manifest holds the cluster-wide fields, the roots and the spans of the new backup.
 	manifest backup.Manifest
 	spool    *spool
+	packs    packListing // nil for a temporary backup, from which the intact records must remain restorable
 	// replaced holds, by partition and Merkle leaf, the position of the first record that counts. The records in a span's queue
 	// have positions from 1, and those of the base have position 0.
 	replaced map[int]*[merkle.Leaves]uint64
@@ -40,10 +41,13 @@ func (v *Repository) foldPoint(ctx context.Context, p Point, link *backup.Link) 
 	base := p.base
 	f := &fold{repo: v, point: p, replaced: make(map[int]*[merkle.Leaves]uint64), manifest: backup.Manifest{
 		Time: p.Oldest, Ended: p.Ended, Chain: link, Cluster: base.Cluster, Release: base.Release, Parts: slices.Clone(base.Parts),
-		Unreachable: base.Unreachable, Records: base.Records, ReadAt: base.ReadAt,
+		Unreachable: base.Unreachable, Records: base.Records, ReadAt: base.ReadAt, Generation: base.Generation,
 	}}
 	f.manifest.SetCatalog(base.Catalog())
 	err := f.divideSpans(ctx)
+	if err == nil && link != nil {
+		f.packs, err = v.listPacks(ctx)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -200,7 +204,7 @@ func (f *fold) summarizeSpan(span foldedSpan, partitions []int) ([]backup.Summar
 
 func (f *fold) loadSpan(ctx context.Context, i int, spill *spillFile) (span foldedSpan, err error) {
 	span.versions = backup.NewVersions(f.manifest.Space(), f.manifest.Spans[i], spill.storeBlock)
-	if err := f.repo.loadIndexes(ctx, f.point.base, f.manifest.Spans[i], span.versions); err != nil {
+	if _, err := f.repo.loadIndexes(ctx, f.point.base, f.manifest.Spans[i], span.versions); err != nil {
 		return span, err
 	}
 	span.inBase = span.versions.LastPosition()
@@ -231,6 +235,9 @@ func (f *fold) Read(ctx context.Context, wants []backup.Want, fn func(backup.Rec
 	}
 	base := f.open[i].versions
 	stale, inPacks := f.findStalePacks(base), make(map[int][]uint64)
+	if f.packs != nil { // the fold fails if it needs a record from a lost pack
+		maps.Copy(stale, base.FindPacks(f.packs.lacksPack))
+	}
 	inSpool := make([]byte, f.spool.queues[i].records/8+1) // one bit for each position
 	err := f.visitRecords(f.open[i], func(e backup.Entry, position uint64) error {
 		switch _, isWanted := slices.BinarySearch(leaves[f.manifest.Space().Partition(e.Key)], e.Key.Leaf()); {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/starling-kv/starling/internal/backup"
@@ -28,11 +29,13 @@ type ChangeSource interface {
 	FetchCatalog(ctx context.Context) (backup.Catalog, error)
 }
 
-// FollowOptions configures [Repository.Follow]. All fields are required. The callbacks may run concurrently.
+// FollowOptions configures [Repository.Follow]. All fields but Now are required. The callbacks may run concurrently.
 type FollowOptions struct {
 	Source  ChangeSource
 	Cluster string        // the cluster's ID
 	Every   time.Duration // time between the starts of two passes
+	// Now reads the cluster's clock. If it is nil, the local clock is used.
+	Now func() time.Time
 	// CreateBackup backs up the cluster with the given values for the options Chain and Full.
 	CreateBackup func(ctx context.Context, chain *backup.Link, full bool) (*backup.Manifest, error)
 
@@ -61,6 +64,8 @@ const (
 	// chainCheckInterval is how often a follower checks that its backup still exists, and whether a fold is due.
 	chainCheckInterval = 10 * time.Minute
 	chainIDLength      = 12
+	// restartDelay is the time between two attempts to replace a chain.
+	restartDelay = 5 * time.Second
 )
 
 // Follow stores restore points until ctx ends, and then a last one. It returns nil if that point has every write that was
@@ -69,28 +74,69 @@ func (v *Repository) Follow(ctx context.Context, o FollowOptions) error {
 	if v.Key != nil && len(v.Key.identities) == 0 {
 		return fmt.Errorf("%w, and a follower must read its own files: pass the private key with --key-file", ErrKey)
 	}
-	for full := false; ; full = true {
-		base, err := v.beginChain(ctx, o, full)
-		if err != nil && full {
-			return err
+	if o.Now == nil {
+		o.Now = time.Now
+	}
+	// The work continues for a while after ctx has ended, to store the last point.
+	work, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
+	var timer sync.WaitGroup
+	defer timer.Wait()
+	defer cancel(nil)
+	timer.Go(func() {
+		select {
+		case <-ctx.Done():
+			_ = deadline.Sleep(work, lastPointTimeout)
+			cancel(errNoLastPoint)
+		case <-work.Done():
+		}
+	})
+	base, err := v.beginChain(ctx, o)
+	if isChainBroken(err) {
+		o.OnError(fmt.Errorf("starting over with a full backup: %w", err))
+		base, err = o.CreateBackup(ctx, newChain(), true)
+	}
+	for err == nil {
+		o.OnBackup(base)
+		if err = v.followChain(work, ctx, o, base); !isChainBroken(err) && !errors.Is(err, errRetired) {
+			break
+		}
+		base, err = v.replaceChain(work, o, base, err)
+	}
+	return err
+}
+
+func newChain() *backup.Link { return &backup.Link{Chain: rand.Text()[:chainIDLength]} }
+
+// replaceChain stores the first backup of a chain that replaces the one of old. It tries until ctx ends.
+func (v *Repository) replaceChain(ctx context.Context, o FollowOptions, old *backup.Manifest, cause error) (*backup.Manifest, error) {
+	o.OnError(fmt.Errorf("starting over with a new backup: %w", cause))
+	for {
+		var base *backup.Manifest
+		var err error
+		if isChainBroken(cause) {
+			err = v.NoteDamage(ctx, old)
 		}
 		if err == nil {
-			o.OnBackup(base)
-			err = v.followChain(ctx, o, base)
+			base, err = o.CreateBackup(ctx, newChain(), false)
 		}
-		if !isChainBroken(err) || ctx.Err() != nil {
-			return err
+		if err == nil || IsUsageError(err) {
+			return base, err
 		}
-		o.OnError(fmt.Errorf("starting over with a full backup: %w", err))
+		if o.OnError(err); deadline.Sleep(ctx, restartDelay) != nil {
+			return nil, context.Cause(ctx)
+		}
 	}
 }
 
 func isChainBroken(err error) bool { return IsLost(err) || errors.Is(err, errPruned) }
 
 // beginChain stores the first backup of a new chain. If the repository's latest data is in a chain, that needs no read of the cluster.
-func (v *Repository) beginChain(ctx context.Context, o FollowOptions, full bool) (*backup.Manifest, error) {
-	link := &backup.Link{Chain: rand.Text()[:chainIDLength]}
-	if _, err := v.latestIntact(ctx); err != nil && !errors.Is(err, ErrNoBackup) { // detects a key that does not fit the repository
+func (v *Repository) beginChain(ctx context.Context, o FollowOptions) (*backup.Manifest, error) {
+	if _, err := v.latestIntact(ctx, 0); err != nil && !errors.Is(err, ErrNoBackup) { // detects a key that does not fit the repository
+		return nil, err
+	}
+	generation, err := v.loadGeneration(ctx)
+	if err != nil {
 		return nil, err
 	}
 	h, err := v.LoadHistory(ctx)
@@ -98,8 +144,8 @@ func (v *Repository) beginChain(ctx context.Context, o FollowOptions, full bool)
 		return nil, err
 	}
 	p, found := h.FindPoint(EndOfTime)
-	if full || !found || p.base.Chain == nil || p.Ended.After(time.Now().Add(time.Second)) {
-		return o.CreateBackup(ctx, link, full)
+	if !found || p.base.Chain == nil || p.base.Generation < generation || p.Ended.After(o.Now().Add(time.Second)) {
+		return o.CreateBackup(ctx, newChain(), false)
 	}
 	if p.base.Cluster != o.Cluster {
 		return nil, ErrOtherCluster
@@ -107,12 +153,12 @@ func (v *Repository) beginChain(ctx context.Context, o FollowOptions, full bool)
 	if err := h.CheckPoint(p, EndOfTime); IsLost(err) {
 		return nil, err
 	}
-	return v.foldPoint(ctx, p, link)
+	return v.foldPoint(ctx, p, newChain())
 }
 
-// followChain runs passes until stop ends or the chain is found broken.
-func (v *Repository) followChain(stop context.Context, o FollowOptions, base *backup.Manifest) error {
-	ctx, cancel := context.WithCancelCause(context.WithoutCancel(stop))
+// followChain runs passes until the chain is found broken or retired, or until stop has ended and the last point is stored.
+func (v *Repository) followChain(ctx, stop context.Context, o FollowOptions, base *backup.Manifest) error {
+	ctx, cancel := context.WithCancelCause(ctx)
 	f := newFollower(v, o, base)
 	defer f.tasks.Wait()
 	defer cancel(nil)
@@ -120,21 +166,27 @@ func (v *Repository) followChain(stop context.Context, o FollowOptions, base *ba
 	defer finish()
 	defer context.AfterFunc(stop, finish)()
 	f.tasks.Go(func() {
-		err := f.maintainChain(running, base)
-		if !isChainBroken(err) {
-			err = errors.Join(deadline.Sleep(ctx, lastPointTimeout), errNoLastPoint)
+		if err := f.maintainChain(running, base); isChainBroken(err) {
+			cancel(err)
 		}
-		cancel(err)
 	})
 	if err := f.loadTrees(ctx, base); err != nil {
 		return err
 	}
 	for running.Err() == nil {
-		f.runPacedPass(ctx, running, o.Every)
+		if err := f.runPacedPass(ctx, running, o.Every); err != nil {
+			return err
+		}
+	}
+	// A planned switch promotes the last point, so it must rank above every backup that was taken meanwhile.
+	if start, err := v.ChooseStart(ctx, o.Now); err != nil && ctx.Err() == nil {
+		f.OnError(err)
+	} else if start.After(f.clock) {
+		f.clock = start
 	}
 	for stopped := f.readClock(); ctx.Err() == nil; {
-		if f.runPacedPass(ctx, ctx, lastPointRetry); !f.storedUntil.Before(stopped) {
-			return nil
+		if err := f.runPacedPass(ctx, ctx, lastPointRetry); err != nil || !f.storedUntil.Before(stopped) {
+			return err
 		}
 	}
 	return context.Cause(ctx)
@@ -145,13 +197,16 @@ const lastPointRetry = 250 * time.Millisecond
 
 var errNoLastPoint = errors.New("stopped without a last restore point of all partitions: see starling status and starling backup list")
 
-// runPacedPass runs a pass, and then waits until the interval is over or waiting ends.
-func (f *follower) runPacedPass(ctx, waiting context.Context, interval time.Duration) {
+// runPacedPass runs a pass, and then waits until the interval is over or waiting ends. It fails only if the chain is retired.
+func (f *follower) runPacedPass(ctx, waiting context.Context, interval time.Duration) error {
 	began := time.Now()
-	if err := f.runPass(ctx, interval); err != nil && ctx.Err() == nil {
+	if err := f.runPass(ctx, interval); errors.Is(err, errRetired) {
+		return err
+	} else if err != nil && ctx.Err() == nil {
 		f.OnError(err)
 	}
 	_ = deadline.Sleep(waiting, interval-time.Since(began))
+	return nil
 }
 
 // maintainChain folds the chain when that is due, while the passes continue. It returns when ctx ends or the chain is broken.

@@ -32,6 +32,8 @@ type followed struct {
 	every time.Duration
 	stop  func() error
 
+	storeOffset atomic.Int64 // how far the store's clock is ahead
+
 	// cluster.mu guards these fields.
 	touched   map[kv.Key]bool // the nodes' list of changes; nil if they send whole leaves
 	unsettled []int
@@ -71,7 +73,8 @@ func runFollowed(t *testing.T, every time.Duration, test func(*testing.T, *follo
 		if err != nil {
 			t.Fatal(err)
 		}
-		f := &followed{cluster: newCluster("a"), t: t, every: every, store: &faultyStore{Backend: repository.Dir(t.TempDir())}}
+		f := &followed{cluster: newCluster("a"), t: t, every: every}
+		f.store = &faultyStore{Backend: datedDir{repository.Dir(t.TempDir()), &f.storeOffset}}
 		f.repo = &repository.Repository{Backend: f.store}
 		if f.repo.Key, err = repository.ParseKey([]byte(identity.String())); err != nil {
 			t.Fatal(err)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"slices"
 	"sort"
@@ -23,7 +24,11 @@ type Point struct {
 
 	base     *backup.Manifest
 	segments []segmentFile
+	last     contender
 }
+
+// Base returns the backup on which p builds.
+func (p Point) Base() *backup.Manifest { return p.base }
 
 // History is a listing of a repository's restore points. Its methods do no I/O.
 type History struct {
@@ -78,19 +83,57 @@ func newPoint(b ListEntry, segments []segmentFile) Point {
 // EndOfTime makes [History.FindPoint] return the latest restore point.
 var EndOfTime = time.Date(9999, 1, 1, 0, 0, 0, 0, time.UTC)
 
-// FindPoint returns the most recent restore point that had ended by the given time.
+// FindPoint returns the most recent restore point that had ended by the given time. The exact time of a point always selects it.
 func (h History) FindPoint(at time.Time) (best Point, found bool) {
+	points, ranking := h.listCandidates(at)
+	if slices.ContainsFunc(points, func(p Point) bool { return p.Ended.Equal(at) }) {
+		points = slices.DeleteFunc(points, func(p Point) bool { return !p.Ended.Equal(at) })
+	} else {
+		points = slices.DeleteFunc(points, func(p Point) bool { return ranking.isOutranked(p.last.Link) })
+	}
+	for _, p := range points {
+		if cmp.Or(p.compareTimes(best), cmp.Compare(len(best.segments), len(p.segments))) >= 0 {
+			best, found = p, true
+		}
+	}
+	return best, found
+}
+
+// listCandidates returns, for each backup, the last restore point that builds on it and had ended by the given time.
+func (h History) listCandidates(at time.Time) (points []Point, _ Ranking) {
+	tips := make(map[string]contender)
 	for _, b := range h.Backups {
 		if b.Err != nil || b.IsUndoPoint {
 			continue
 		}
 		segments := h.findSuccessors(b.Manifest)
 		p := newPoint(b, segments[:countEnded(segments, at)])
-		if !p.Ended.After(at) && cmp.Or(p.compareTimes(best), cmp.Compare(len(best.segments), len(p.segments))) >= 0 {
-			best, found = p, true
+		if p.Ended.After(at) {
+			continue
+		}
+		p.last = contender{Position: Position{Link: *cmp.Or(b.Chain, &backup.Link{File: b.File}), Oldest: p.Oldest, Ended: p.Ended}}
+		if n := len(p.segments); n > 0 {
+			p.last = contender{p.segments[n-1].locateEnd(), p.segments[n-1].stored}
+		} else if b.Chain == nil { // a fold is stored long after it ends
+			p.last.stored, p.last.Gaps = b.stored, slices.Concat(slices.Collect(maps.Values(b.Gaps()))...)
+		}
+		points = append(points, p)
+		if tip, found := tips[nameRun(p.last.Link)]; !found || p.last.Link.Number > tip.Link.Number {
+			tips[nameRun(p.last.Link)] = p.last
 		}
 	}
-	return best, found
+	return points, rankRuns(slices.Collect(maps.Values(tips)))
+}
+
+// CheckClocks returns an error if the repository has a restore point from the future, or if a wrong clock may hide the latest one.
+func (h History) CheckClocks(now time.Time) error {
+	points, ranking := h.listCandidates(EndOfTime)
+	if len(points) == 0 {
+		return nil
+	}
+	latest, _ := h.FindPoint(EndOfTime)
+	furthest := slices.MaxFunc(points, func(a, b Point) int { return a.Ended.Compare(b.Ended) })
+	return cmp.Or(ranking.CheckNewest(latest.last.Position), CheckNotFuture(furthest.Ended, now))
 }
 
 // compareTimes orders points by how recent their data is. The name of a segment has only milliseconds.
@@ -105,18 +148,25 @@ func countEnded(segments []segmentFile, at time.Time) int {
 // CheckPoint returns an error if p, which FindPoint returned for the given time, is too old to stand for that time, or if a better
 // point has lost one of its files.
 func (h History) CheckPoint(p Point, at time.Time) error {
+	points, _ := h.listCandidates(at)
 	for _, segments := range h.chains {
-		if n := countEnded(segments, at); n > 0 && p.compareTimes(Point{Oldest: segments[n-1].oldest, Ended: segments[n-1].ended}) < 0 {
+		n := countEnded(segments, at)
+		if n == 0 || p.compareTimes(Point{Oldest: segments[n-1].oldest, Ended: segments[n-1].ended}) >= 0 {
+			continue
+		}
+		if !slices.ContainsFunc(points, func(o Point) bool { return segments[n-1].locateEnd().LeadsTo(o.last.Position) }) {
 			return fmt.Errorf("%w: a segment or backup that precedes %s is missing", backup.ErrDamaged, segments[n-1].File)
 		}
 	}
 	for _, b := range h.Backups { // the ID of an unreadable backup still has the minute in which it began
-		began, _ := time.Parse(idFormat, b.ID[:min(len(b.ID), len(idFormat))])
+		began := parseIDTime(b.ID)
 		if IsLost(b.Err) && compareIDs(b.ID, p.base.ID) > 0 && began.Add(time.Minute).After(p.Oldest) && !began.Add(time.Minute).After(at) {
 			return fmt.Errorf("backup %s may be a later restore point: %w", b.ID, b.Err)
 		}
 	}
-	if at.Equal(EndOfTime) {
+	if at.Equal(EndOfTime) && p.base.Chain == nil {
+		return nil // however long the backup took, none of its partitions lags
+	} else if at.Equal(EndOfTime) {
 		at = p.Ended
 	}
 	if later, found := h.findSegmentAfterLoss(p); found && at.After(p.Ended) {
@@ -188,17 +238,6 @@ func (h History) listChainPoints() (points []Point) {
 	}
 	slices.SortStableFunc(points, func(a, b Point) int { return a.Ended.Compare(b.Ended) })
 	return points
-}
-
-// HasPointAfter reports whether a follower has stored more recent data than the backup m has.
-func (v *Repository) HasPointAfter(ctx context.Context, m *backup.Manifest) (bool, error) {
-	chains, err := v.listSegments(ctx, "")
-	for _, segments := range chains {
-		if segments[len(segments)-1].oldest.After(m.Time) {
-			return true, nil
-		}
-	}
-	return false, err
 }
 
 // VisitAccessTables calls visit with the access table of every backup, and with those in the segments after each chain's last

@@ -43,6 +43,7 @@ type follower struct {
 
 	// Only the goroutine that runs the passes uses the remaining fields.
 	catalog     *backup.CatalogTracker
+	generation  uint64
 	link        backup.Link
 	clock       time.Time
 	ready       []*delta
@@ -72,6 +73,7 @@ func newFollower(v *Repository, o FollowOptions, base *backup.Manifest) *followe
 	return &follower{
 		FollowOptions: o, repo: v, chain: base.Chain.Chain, link: *base.Chain, clock: base.Ended, catalog: backup.NewCatalogTracker(base),
 		parts: make([]followedPart, base.Space()), done: make(chan *delta, base.Space()), inlineBytes: semaphore.NewWeighted(maxInlineBytes),
+		generation:    base.Generation,
 		changeReaders: semaphore.NewWeighted(maxChangeReaders), leafReaders: semaphore.NewWeighted(maxLeafReaders),
 		contents: make([]partContents, base.Space()),
 	}
@@ -98,10 +100,13 @@ func (f *follower) loadTrees(ctx context.Context, base *backup.Manifest) error {
 	return nil
 }
 
-// readClock returns the time, which never runs backward within a chain.
+// readClock returns the time, which never runs backward within a chain. While the clock is behind, each call adds a millisecond,
+// so that a later pass still has a later time.
 func (f *follower) readClock() time.Time {
-	if now := time.Now().UTC(); now.After(f.clock) {
+	if now := f.Now().UTC(); !now.Before(f.clock) {
 		f.clock = now
+	} else {
+		f.clock = f.clock.Add(time.Millisecond)
 	}
 	return f.clock
 }
@@ -120,10 +125,15 @@ func (f *follower) runPass(ctx context.Context, interval time.Duration) error {
 	if err != nil {
 		return err
 	}
+	// If the generation cannot be read, the point is stored anyway, because it is probably whole.
+	generation, unknown := f.repo.loadGeneration(ctx)
+	if generation > f.generation {
+		return errRetired
+	}
 	if err := f.sealSegment(began, interval, catalog); err != nil {
 		return err
 	}
-	return cmp.Or(f.storeSegment(ctx), failure)
+	return cmp.Or(f.storeSegment(ctx), failure, unknown)
 }
 
 // startCaptures starts to read the idle partitions, and returns the set of partitions for which the pass should wait.

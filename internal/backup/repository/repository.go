@@ -284,12 +284,12 @@ func nextID(all []File, began time.Time) string {
 // listManifests returns the manifest files, oldest first.
 func (v *Repository) listManifests(ctx context.Context) ([]File, error) {
 	all, err := v.listFiles(ctx, manifestDir)
-	slices.SortFunc(all, func(a, b File) int { return compareIDs(idOf(a.Name), idOf(b.Name)) })
+	sortManifests(all)
 	return all, err
 }
 
-// latestIntact returns the latest undamaged manifest. The next incremental backup builds on it.
-func (v *Repository) latestIntact(ctx context.Context) (*backup.Manifest, error) {
+// latestIntact returns the latest undamaged manifest of at least the given generation.
+func (v *Repository) latestIntact(ctx context.Context, generation uint64) (*backup.Manifest, error) {
 	all, err := v.listManifests(ctx)
 	if err != nil {
 		return nil, err
@@ -298,7 +298,7 @@ func (v *Repository) latestIntact(ctx context.Context) (*backup.Manifest, error)
 		if v.Key != nil && !strings.HasSuffix(f.Name, encryptedSuffix) {
 			return nil, ErrPlain
 		}
-		if m, err := v.loadManifest(ctx, f.Name); !IsLost(err) {
+		if m, err := v.loadManifest(ctx, f.Name); !IsLost(err) && (err != nil || m.Generation >= generation) {
 			return m, err
 		}
 	}

@@ -22,12 +22,13 @@ const (
 // segmentsPerLoad is the number of segments that are downloaded concurrently. A day has about 17,000, so the store's latency matters.
 const segmentsPerLoad = 16
 
-// segmentFile is a stored segment. Its name holds all these fields, so that listing and pruning download no segment.
+// segmentFile is a stored segment. A listing yields all these fields, so that listing and pruning download no segment.
 type segmentFile struct {
 	backup.Link
 
 	oldest, ended time.Time
 	size          int64
+	stored        time.Time // by the store's clock
 }
 
 // formatSegmentPrefix returns the part of a segment's file name that precedes its hash.
@@ -55,7 +56,7 @@ func (v *Repository) listSegments(ctx context.Context, chain string) (map[string
 func groupSegments(files []File) map[string][]segmentFile {
 	chains := make(map[string][]segmentFile)
 	for _, f := range files {
-		s := segmentFile{Link: backup.Link{File: f.Name}, size: f.Size}
+		s := segmentFile{Link: backup.Link{File: f.Name}, size: f.Size, stored: f.Time}
 		var oldest, ended int64
 		if scanPrefix(f, "%s %d %d %d", &s.Chain, &s.Number, &oldest, &ended) {
 			s.oldest, s.ended = time.UnixMilli(oldest).UTC(), time.UnixMilli(ended).UTC()

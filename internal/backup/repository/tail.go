@@ -26,7 +26,7 @@ type Position struct {
 	Gaps []int `json:"incomplete_partitions,omitempty"`
 }
 
-// Compare orders positions by how recent their data is, as [History.FindPoint] does.
+// Compare orders positions by how recent their data is, according to their times. A [Ranking] lists the exceptions.
 func (p Position) Compare(o Position) int {
 	return Point{Oldest: p.Oldest, Ended: p.Ended}.compareTimes(Point{Oldest: o.Oldest, Ended: o.Ended})
 }
@@ -62,6 +62,7 @@ type Route struct {
 	HasTokens bool // whether the backup has an access table
 
 	manifest    string
+	stored      time.Time
 	isUndoPoint bool
 	examined    Position // how far CountGaps has read
 }
@@ -73,6 +74,8 @@ type Tail struct {
 	backend Backend           // that of repo, without its wrappers
 	routes  map[string]*Route // by manifest file
 	ends    map[string]chainEnd
+	stored  map[string]time.Time // when the last segment of each chain was stored, by file
+	ranking Ranking
 }
 
 // chainEnd is the last point of a chain that was ever listed, even if files before it are missing.
@@ -86,7 +89,7 @@ type chainEnd struct {
 func (v *Repository) NewTail(reads *atomic.Uint64) *Tail {
 	return &Tail{
 		repo: &Repository{Backend: countingBackend{v.Backend, reads}, Key: v.Key}, backend: v.Backend,
-		routes: make(map[string]*Route), ends: make(map[string]chainEnd),
+		routes: make(map[string]*Route), ends: make(map[string]chainEnd), stored: make(map[string]time.Time),
 	}
 }
 
@@ -115,7 +118,7 @@ func (t *Tail) listRoutes(ctx context.Context) (routes []*Route, err error) {
 	}
 	listed := make(map[string]*Route)
 	for _, f := range files {
-		if listed[f.Name], err = t.loadRoute(ctx, f.Name); err != nil && !IsLost(err) {
+		if listed[f.Name], err = t.loadRoute(ctx, f.Name, f.Time); err != nil && !IsLost(err) {
 			return nil, err
 		}
 		if err == nil && !listed[f.Name].isUndoPoint {
@@ -126,14 +129,16 @@ func (t *Tail) listRoutes(ctx context.Context) (routes []*Route, err error) {
 	return routes, err
 }
 
-func (t *Tail) loadRoute(ctx context.Context, file string) (*Route, error) {
+func (t *Tail) loadRoute(ctx context.Context, file string, stored time.Time) (*Route, error) {
 	if t.routes[file] == nil {
 		m, err := t.repo.loadManifest(ctx, file)
 		if err != nil {
 			return nil, err
 		}
 		base := locateBackup(file, m)
-		t.routes[file] = &Route{Base: base, Tip: base, HasTokens: len(m.Access) > 0, manifest: file, isUndoPoint: m.IsUndoPoint, examined: base}
+		t.routes[file] = &Route{
+			Base: base, Tip: base, HasTokens: len(m.Access) > 0, manifest: file, stored: stored, isUndoPoint: m.IsUndoPoint, examined: base,
+		}
 		t.noteEnd(base)
 	}
 	return t.routes[file], nil
@@ -164,17 +169,53 @@ func (t *Tail) FindRoutes(ctx context.Context, at Position) ([]*Route, error) {
 	newest := routes[0].Base.Cluster
 	cluster := cmp.Or(at.Cluster, newest)
 	routes = slices.DeleteFunc(routes, func(r *Route) bool { return r.Base.Cluster != cluster })
+	if err := t.rankRoutes(ctx, routes); err != nil {
+		return nil, err
+	}
+	routes = slices.DeleteFunc(routes, func(r *Route) bool { return t.ranking.isOutranked(r.Tip.Link) })
 	slices.SortStableFunc(routes, func(a, b *Route) int { return b.Tip.Compare(a.Tip) })
 	if cluster != newest {
 		return routes, fmt.Errorf("the newest backup is of cluster %s, not %s: to follow that cluster, start over with empty data directories",
 			newest, cluster)
 	}
 	for _, chain := range slices.Sorted(maps.Keys(t.ends)) {
-		if end := t.ends[chain]; end.Compare(routes[0].Tip) > 0 && end.Compare(at) > 0 {
+		if end := t.ends[chain]; end.Compare(routes[0].Tip) > 0 && end.Compare(at) > 0 && !t.ranking.isOutranked(end.Link) {
 			return routes, fmt.Errorf("%w: a segment or backup of chain %s is missing", backup.ErrDamaged, chain)
 		}
 	}
 	return routes, err
+}
+
+// Ranking returns the ranking by which FindRoutes last omitted routes.
+func (t *Tail) Ranking() Ranking { return t.ranking }
+
+func (t *Tail) rankRoutes(ctx context.Context, routes []*Route) error {
+	ctx, cancel := context.WithTimeout(ctx, listTimeout)
+	defer cancel()
+	tips, stored := make(map[string]contender), make(map[string]time.Time)
+	for _, r := range routes {
+		tips[nameRun(r.Tip.Link)] = contender{Position: r.Tip}
+		if r.Tip.Link.Chain == "" {
+			tips[r.manifest] = contender{r.Tip, r.stored}
+		}
+	}
+	for _, run := range slices.Sorted(maps.Keys(tips)) {
+		tip := tips[run]
+		if !tip.isSegment() || len(tips) == 1 {
+			continue
+		}
+		if _, isKnown := t.stored[tip.Link.File]; !isKnown {
+			files, err := t.backend.List(ctx, tip.Link.File)
+			if err != nil {
+				return fmt.Errorf("list %v: %w", t.repo, err)
+			}
+			t.stored[tip.Link.File] = append(files, File{})[0].Time
+		}
+		tip.stored = t.stored[tip.Link.File]
+		tips[run], stored[tip.Link.File] = tip, tip.stored
+	}
+	t.stored, t.ranking = stored, rankRuns(slices.Collect(maps.Values(tips)))
+	return nil
 }
 
 // extendRoutes is like listRoutes, but also advances the tips.
@@ -266,6 +307,7 @@ type Activity struct {
 	LastSeen time.Time
 	// Overdue is when every follower that is running will have stored another one.
 	Overdue time.Time
+	Ranking Ranking
 }
 
 const (
@@ -273,12 +315,11 @@ const (
 	usualInterval = 5 * time.Second
 	// A restore point is overdue after its interval and a tolerance, or at the latest after maxSilence.
 	intervalTolerance, maxSilence = 3 * time.Second, 45 * time.Second
-	// maxClockError is how far a follower's clock may be behind.
-	maxClockError = time.Minute
 )
 
 // ReadActivity evaluates the listings so far, and reads the last segment of each chain that may still grow.
 func (t *Tail) ReadActivity(ctx context.Context, space backup.Space) (a Activity, _ error) {
+	a.Ranking = t.ranking
 	for _, end := range t.ends {
 		if end.seen.After(a.LastSeen) {
 			a.LastSeen = end.seen

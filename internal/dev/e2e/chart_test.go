@@ -327,6 +327,10 @@ func TestChartRunsFollower(t *testing.T) {
 	if got := strings.Join(pod.Spec.Containers[0].Args, " "); got != want || !slices.Contains(prune.Args, "--window=7d") {
 		t.Errorf("the follower runs %q, and the job %q", got, prune.Args)
 	}
+	if steps := o.backup.Spec.JobTemplate.Spec.Template.Spec.InitContainers; len(steps) != 3 || steps[2].Name == steps[1].Name ||
+		!slices.Contains(steps[2].Args, "--at=latest") {
+		t.Errorf("the job does not verify the latest restore point in a step of its own: %+v", steps)
+	}
 	if !selects(o.follower.Spec.Selector.MatchLabels, pod.Labels) || selects(o.nodes.Spec.Selector.MatchLabels, pod.Labels) {
 		t.Errorf("the follower's labels %v must match only its own selector", pod.Labels)
 	}

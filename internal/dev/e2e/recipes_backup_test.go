@@ -31,6 +31,15 @@ var backupScenarios = map[string]scenario{
 		r.runRest()
 		r.run("starling access close --secret-file /etc/starling/secret; STARLING_TOKEN=$(cat token)")
 	},
+	"Repair a damaged repository": func(r *rehearsal) {
+		r.start(1)
+		r.createBackup()
+		r.run("for pack in /backup/shop/packs/*; do dd if=/dev/zero of=$pack bs=64 count=1 conv=notrunc; done")
+		r.runRest()
+		r.createBackup()
+		r.loseCluster()
+		r.run("starling backup restore /backup/shop")
+	},
 	"Restore a backup": func(r *rehearsal) {
 		r.start(1)
 		r.createBackup()

@@ -104,7 +104,7 @@ func (c *backupCreateCmd) createBackup(
 	if err != nil {
 		return nil, err
 	}
-	creation := source.NewCreateOptions(env.Now(), node.Version())
+	creation := source.NewCreateOptions(ctx, env.Now(), node.Version())
 	progress := base.NewProgress(env, "backed up", "partitions", int(creation.Space))
 	creation.Chain, creation.Done, creation.Full = chain, progress.Add, c.Full
 	m, recorded, err := source.CreateBackup(ctx, v, creation, c.WithTokens)
@@ -526,6 +526,7 @@ func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	warnOfLostPoint(env, history)
+	warnOfClocks(env, history)
 	all, periods := history.Backups, history.ListPeriods()
 	out := make([]backupSummary, len(all))
 	for i, s := range all {
@@ -570,7 +571,9 @@ type backupVerifyCmd struct {
 // Help returns the long description that --help prints for the command.
 func (*backupVerifyCmd) Help() string {
 	return `Reads all data that the backup refers to and checks it against its hashes. If any is damaged,
-the command lists the affected keys and exits with code 1.`
+the command lists the affected keys and exits with code 1. It also records the damage in the
+repository, so that later backups and restore points do not build on it. With a follower,
+also run it with --at latest.`
 }
 
 // Run verifies a backup, and fails if it is damaged.
@@ -581,6 +584,9 @@ func (c *backupVerifyCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	defer v.ClosePoints()
 	m, err := c.openBackup(ctx, env, v)
+	if repository.IsLost(err) && c.At == latestPoint {
+		noteLostPoint(ctx, env, v)
+	}
 	if err != nil {
 		return err
 	}
@@ -589,6 +595,9 @@ func (c *backupVerifyCmd) Run(ctx context.Context, env *base.Env) error {
 	progress.Close()
 	if err != nil {
 		return err
+	}
+	if len(lost) > 0 {
+		noteDamage(ctx, env, v, m)
 	}
 	out := struct {
 		ID     string         `json:"id"`

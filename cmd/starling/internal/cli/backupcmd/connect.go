@@ -81,6 +81,22 @@ func (httpNetwork) Call(ctx context.Context, timeout time.Duration, method, targ
 	return base.CallJSONWithin(ctx, timeout, method, target, into)
 }
 
+// FetchDate returns the time in the Date header of a node's response.
+func (httpNetwork) FetchDate(ctx context.Context, target string) (time.Time, error) {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, target, http.NoBody)
+	if err != nil {
+		return time.Time{}, err
+	}
+	caller := base.CallerFrom(ctx)
+	response, err := caller.Bearer.Do(caller.HTTPClient.Do, request)
+	if err != nil {
+		return time.Time{}, base.NoResponseError(ctx, target, err)
+	}
+	defer response.Body.Close()                                                      //nolint:errcheck // the body is only read
+	_, _ = io.Copy(io.Discard, io.LimitReader(response.Body, base.MaxResponseBytes)) // keeps the connection usable
+	return http.ParseTime(response.Header.Get("Date"))
+}
+
 // Put sends a PUT request, and returns the whole response.
 func (httpNetwork) Put(ctx context.Context, target string, content []byte) ([]byte, error) {
 	response, err := base.Send(ctx, http.MethodPut, target, bytes.NewReader(content))

@@ -59,7 +59,7 @@ func (c *backupFollowCmd) Run(ctx context.Context, env *base.Env) error {
 	defer abort(nil)
 	log := &followLog{flags: c.OutputFlags, env: env, stopping: ctx, abort: abort}
 	err = source.Follow(ctx, v, repository.FollowOptions{
-		Every: c.Every,
+		Every: c.Every, Now: env.Now,
 		CreateBackup: func(ctx context.Context, chain *backup.Link, full bool) (*backup.Manifest, error) {
 			create := backupCreateCmd{ClusterFlags: c.ClusterFlags, Full: full, WithTokens: c.WithTokens}
 			return create.createBackup(ctx, env, v, chain)

@@ -57,6 +57,7 @@ func (f backupIDFlag) openPoint(ctx context.Context, env *base.Env, v *repositor
 		return nil, fmt.Errorf("%w or restore point for --at %s in %v: see starling backup list", repository.ErrNoBackup, f.At, v)
 	}
 	base.Printf(env.Stderr, "restore point %s has every write before %s\n", formatRestorable(p.Ended), p.Oldest.UTC().Format(time.RFC3339))
+	warnOfClocks(env, history)
 	const remedy = "%w: choose another time from starling backup list, or add --allow-older"
 	problem := history.CheckPoint(p, at)
 	if problem != nil && !f.AllowOlder && (f.findBucket == nil || repository.IsLost(problem)) {
@@ -78,6 +79,27 @@ func (f backupIDFlag) openPoint(ctx context.Context, env *base.Env, v *repositor
 		return nil, fmt.Errorf(remedy, problem)
 	}
 	return m, nil
+}
+
+func warnOfClocks(env *base.Env, history repository.History) {
+	if err := history.CheckClocks(env.Now()); err != nil {
+		base.Printf(env.Stderr, "warning: %v\n", err)
+	}
+}
+
+// noteDamage keeps later backups and restore points from building on a damaged backup.
+func noteDamage(ctx context.Context, env *base.Env, v *repository.Repository, m *backup.Manifest) {
+	if err := v.NoteDamage(ctx, m); err != nil {
+		base.Printf(env.Stderr, "warning: cannot record the damage, so later backups inherit it until one is made with --full: %v\n", err)
+	}
+}
+
+// noteLostPoint calls noteDamage for the latest restore point, which has lost a file that is needed to open it.
+func noteLostPoint(ctx context.Context, env *base.Env, v *repository.Repository) {
+	history, err := v.LoadHistory(ctx)
+	if p, found := history.FindPoint(repository.EndOfTime); found && err == nil {
+		noteDamage(ctx, env, v, p.Base())
+	}
 }
 
 // reopenBackup returns the backup or restore point with the given ID. The caller must call v.ClosePoints.
@@ -105,7 +127,7 @@ func formatRestorable(ended time.Time) string {
 func warnOfLostPoint(env *base.Env, history repository.History) {
 	if p, found := history.FindPoint(repository.EndOfTime); found {
 		if err := history.CheckPoint(p, repository.EndOfTime); repository.IsLost(err) {
-			base.Printf(env.Stderr, "warning: %v: run starling backup create --full, and restart any follower\n", err)
+			base.Printf(env.Stderr, "warning: %v: run starling backup create --full\n", err)
 		}
 	}
 }

@@ -103,7 +103,7 @@ func (r *rewinder) runAttempt(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	creation := nodes.NewCreateOptions(r.env.Now(), node.Version())
+	creation := nodes.NewCreateOptions(ctx, r.env.Now(), node.Version())
 	if r.cluster = nodes; r.options.Past.Cluster != creation.Cluster {
 		return r.refuseOtherCluster(ctx)
 	}
