@@ -40,7 +40,7 @@ func TestBackupIsDatedByCluster(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			network := datedNetwork{offsets: make(map[string]time.Duration)}
-			var members []Member
+			members := make([]Member, 0, len(c.nodes))
 			for i, offset := range c.nodes {
 				o := Member{Name: strconv.Itoa(i), URL: strconv.Itoa(i)}
 				if offset.Abs() > kv.MaxAhead {

@@ -131,9 +131,7 @@ func (v *Repository) Create(ctx context.Context, source Source, c CreateOptions)
 // get one index.
 func (b *creation) prepare(ctx context.Context) error {
 	resumes, err := b.chooseBase(ctx)
-	if err == nil && b.fold != nil {
-		b.packs = b.fold.packs
-	} else if err == nil && b.base != nil {
+	if err == nil && b.fold == nil && b.base != nil {
 		b.packs, err = b.listPacks(ctx)
 	}
 	if err == nil {
@@ -176,7 +174,7 @@ func (b *creation) prepare(ctx context.Context) error {
 // chooseBase finds the backup on which this one builds, and reports whether it resumes an interrupted backup.
 func (b *creation) chooseBase(ctx context.Context) (resumes bool, err error) {
 	if b.fold != nil {
-		b.base, b.parentID = b.fold.point.base, b.fold.point.base.ID
+		b.base, b.parentID, b.packs = b.fold.point.base, b.fold.point.base.ID, b.fold.packs
 		return false, nil
 	}
 	last, err := b.findParent(ctx)

@@ -148,15 +148,8 @@ func countEnded(segments []segmentFile, at time.Time) int {
 // CheckPoint returns an error if p, which FindPoint returned for the given time, is too old to stand for that time, or if a better
 // point has lost one of its files.
 func (h History) CheckPoint(p Point, at time.Time) error {
-	points, _ := h.listCandidates(at)
-	for _, segments := range h.chains {
-		n := countEnded(segments, at)
-		if n == 0 || p.compareTimes(Point{Oldest: segments[n-1].oldest, Ended: segments[n-1].ended}) >= 0 {
-			continue
-		}
-		if !slices.ContainsFunc(points, func(o Point) bool { return segments[n-1].locateEnd().LeadsTo(o.last.Position) }) {
-			return fmt.Errorf("%w: a segment or backup that precedes %s is missing", backup.ErrDamaged, segments[n-1].File)
-		}
+	if err := h.checkLaterSegments(p, at); err != nil {
+		return err
 	}
 	for _, b := range h.Backups { // the ID of an unreadable backup still has the minute in which it began
 		began := parseIDTime(b.ID)
@@ -174,6 +167,21 @@ func (h History) CheckPoint(p Point, at time.Time) error {
 	}
 	if age := at.Sub(p.Oldest); age > MaxPointAge {
 		return fmt.Errorf("the restore point may lack the writes of the last %v before %s", age.Round(time.Second), at.Format(time.RFC3339))
+	}
+	return nil
+}
+
+// checkLaterSegments returns an error if a segment has a later time than p, but no backup leads to it.
+func (h History) checkLaterSegments(p Point, at time.Time) error {
+	points, _ := h.listCandidates(at)
+	for _, segments := range h.chains {
+		n := countEnded(segments, at)
+		if n == 0 || p.compareTimes(Point{Oldest: segments[n-1].oldest, Ended: segments[n-1].ended}) >= 0 {
+			continue
+		}
+		if !slices.ContainsFunc(points, func(o Point) bool { return segments[n-1].locateEnd().LeadsTo(o.last.Position) }) {
+			return fmt.Errorf("%w: a segment or backup that precedes %s is missing", backup.ErrDamaged, segments[n-1].File)
+		}
 	}
 	return nil
 }

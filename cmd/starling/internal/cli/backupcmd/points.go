@@ -37,13 +37,21 @@ func (f backupIDFlag) openBackup(ctx context.Context, env *base.Env, v *reposito
 	return m, err
 }
 
+func (f backupIDFlag) parseTime() (time.Time, error) {
+	if f.At == latestPoint {
+		return repository.EndOfTime, nil
+	}
+	at, err := time.Parse(time.RFC3339, f.At)
+	if err != nil {
+		return at, base.Usagef("--at %s: write the time with seconds and a zone, such as 2026-12-31T14:05:00Z or 2026-12-31T15:05:00+01:00", f.At)
+	}
+	return at, nil
+}
+
 func (f backupIDFlag) openPoint(ctx context.Context, env *base.Env, v *repository.Repository) (m *backup.Manifest, err error) {
-	at := repository.EndOfTime
-	if f.At != latestPoint {
-		if at, err = time.Parse(time.RFC3339, f.At); err != nil {
-			return nil, base.Usagef("--at %s: write the time with seconds and a zone, such as 2026-12-31T14:05:00Z or "+
-				"2026-12-31T15:05:00+01:00", f.At)
-		}
+	at, err := f.parseTime()
+	if err != nil {
+		return nil, err
 	}
 	history, err := v.LoadHistory(ctx)
 	if err == nil {
