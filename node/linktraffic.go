@@ -18,10 +18,15 @@ func (n *Node) newLinkTransport() link.Transport {
 }
 
 // listLinkAddresses returns the HTTPS URLs of the members' client ports.
-func (n *Node) listLinkAddresses() (addresses []string) {
+func (n *Node) listLinkAddresses() []string { return n.listClientAddresses(true) }
+
+// listWaitingAddresses does the same for the live nodes that are not members.
+func (n *Node) listWaitingAddresses() []string { return n.listClientAddresses(false) }
+
+func (n *Node) listClientAddresses(ofMembers bool) (addresses []string) {
 	view := n.PendingLayouts().ActiveView()
 	for _, p := range n.gossip.Peers() {
-		if _, isMember := view.Member(p.ID); isMember && p.ClientURL != "" {
+		if _, isMember := view.Member(p.ID); isMember == ofMembers && p.ClientURL != "" && (isMember || n.gossip.Alive(p.ID)) {
 			addresses = append(addresses, "https://"+strings.TrimPrefix(p.ClientURL, "http://"))
 		}
 	}

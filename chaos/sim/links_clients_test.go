@@ -24,6 +24,7 @@ type linkedOp struct {
 	isBlind   bool // it sends no context
 	overwrite bool
 	isLarge   bool
+	pages     int // lengthens the value by this multiple of kv.InlineLimit
 	ttl       time.Duration
 	options   coordinator.Options
 
@@ -125,7 +126,7 @@ func (o *linkedOp) send(ctx context.Context, c *coordinator.Coordinator, id kv.W
 
 // buildValue returns a value whose length identifies the request, even in a record that does not contain the value.
 func (o *linkedOp) buildValue() []byte {
-	size := 1 + o.id
+	size := 1 + o.id + o.pages*kv.InlineLimit
 	if o.isLarge {
 		size += kv.InlineLimit
 	}

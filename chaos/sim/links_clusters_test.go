@@ -228,6 +228,8 @@ type linkMessage struct {
 	peer   *linkedCluster
 	to     *machine
 	result chan linkResponse
+
+	isAbandoned func() bool // whether the sender has stopped waiting
 }
 
 type linkResponse struct {
@@ -237,6 +239,7 @@ type linkResponse struct {
 
 func (t linkTransport) Send(ctx context.Context, call link.Call) ([]byte, error) {
 	r, m := t.run, &linkMessage{linkTransport: t, Call: call, result: make(chan linkResponse, 1)}
+	m.isAbandoned = func() bool { return ctx.Err() != nil }
 	m.name = fmt.Sprintf("%s.%s/%d>%s %s %x", t.cluster.name, t.from.name, t.start, call.Address, call.Method, kv.Checksum(call.Body))
 	r.sched.Post(m.name, func(id uint64) { //nolint:contextcheck // a message outlives the call that sent it
 		m.id = random.Mix(r.seed, id)

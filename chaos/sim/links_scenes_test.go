@@ -43,6 +43,8 @@ func TestLinkScenes(t *testing.T) {
 		"key expiry": playKeyExpiry, "renewal": playRemoteRenewal, "collected expiry": playCollectedExpiry, "fast clock": playFastCluster,
 		"old value": playJoinWithValue, "old tombstone": playJoinWithTombstone, "old backup": playOldBackup, "rollback": playClusterRollback,
 		"new machines": playNewMachines, "late abort": playLateAbort,
+		"slow line": playSlowLine, "slow value": playSlowValue, "stale tickets": playStaleTickets, "join offers": playJoinOffers,
+		"only copy": playOnlyCopy, "takeover": playTakeover, "replaced peer": playReplacedPeer,
 
 		"disk wiped during a merge":   playWipeDuringMerge,
 		"disks with damaged logs":     playStaleSurvivor(crashAllWith(plan.PowerCut, engine.LogDamaged), true),

@@ -5,7 +5,9 @@ import (
 	"cmp"
 	"encoding/binary"
 	"fmt"
+	"net/url"
 	"slices"
+	"strings"
 
 	"github.com/cespare/xxhash/v2"
 
@@ -51,15 +53,64 @@ func (l Link) IsPaused() bool { return l.Paused > l.Resumed }
 // Contact holds the addresses and credentials of a link. In a merge, the version with the higher counters wins.
 type Contact struct {
 	Revision uint64 // counts the changes by operators
-	Reseals  uint64 // counts how often SealedToken was encrypted for a new cluster secret
+	Reseals  uint64 // counts the changes by nodes: SealedToken was encrypted for a new cluster secret, or the peer reported addresses
 
-	Addresses []string // base URLs of the peer's data ports, such as https://east.example:8701
-	CA        string   // PEM certificates that verify the peer, besides those of the system
+	// Addresses holds the base URLs of the peer's data ports, such as https://east.example:8701. Those that the peer has
+	// reported come last, and end in reportedSuffix. Read them with [Contact.ListAddresses].
+	Addresses []string
+	CA        string // PEM certificates that verify the peer, besides those of the system
 	// SealedToken is the token that this cluster presents to the peer. It is encrypted with the cluster secret, so that a
 	// copy of the disks that runs under another secret cannot use the link.
 	SealedToken string
 	// Accepted holds the SHA-256 of the token that the peer presents. It has two entries while that token is being replaced.
 	Accepted []string
+}
+
+const (
+	// reportedSuffix cannot end an operator's address, and release 0.6 ignores it.
+	reportedSuffix = "/"
+	// Limits on the reported addresses of a link.
+	maxReported, maxReportedBytes = 16, 300
+)
+
+// ListAddresses returns the addresses in the order in which to try them. It begins with preferred if that is one of them,
+// and otherwise with the operator's address that has the index spread, modulo their number.
+func (c Contact) ListAddresses(preferred string, spread int) []string {
+	all := make([]string, len(c.Addresses))
+	for i, address := range c.Addresses {
+		all[i] = strings.TrimSuffix(address, reportedSuffix)
+	}
+	first := slices.Index(all, preferred)
+	if first < 0 {
+		first = spread % max(1, len(c.listConfigured()))
+	}
+	return slices.Concat(all[first:], all[:first])
+}
+
+func (c Contact) listConfigured() []string {
+	return slices.DeleteFunc(slices.Clone(c.Addresses), func(address string) bool { return strings.HasSuffix(address, reportedSuffix) })
+}
+
+// WithReported replaces the addresses that the peer has reported, if one of them is new. A shorter list changes nothing, so
+// that two nodes of the peer with different lists cause no endless updates. The operator's addresses stay, because they may
+// lead through a proxy. Reported addresses always use HTTPS, even if the operator has configured plain HTTP for a tunnel.
+func (c Contact) WithReported(reported []string) (_ Contact, isChanged bool) {
+	next := c.listConfigured()
+	limit := len(next) + maxReported
+	for _, address := range reported {
+		u, err := url.Parse(address)
+		if err != nil || u.Hostname() == "" || len(u.Host) > maxReportedBytes {
+			continue
+		}
+		address = "https://" + u.Host
+		if marked := address + reportedSuffix; !slices.Contains(next, address) && !slices.Contains(next, marked) && len(next) < limit {
+			next, isChanged = append(next, marked), isChanged || !slices.Contains(c.Addresses, marked)
+		}
+	}
+	if isChanged {
+		c.Addresses, c.Reseals = next, c.Reseals+1
+	}
+	return c, isChanged
 }
 
 // Unlinking describes the latest removal of one of a bucket's links.

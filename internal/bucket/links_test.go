@@ -1,6 +1,7 @@
 package bucket
 
 import (
+	"strings"
 	"testing"
 	"time"
 )
@@ -18,5 +19,26 @@ func TestLinksMergeApartFromProperties(t *testing.T) {
 				t.Errorf("got version %d and links in %v (%v), want version %d", merged.version(), merged.Linked(), err, version)
 			}
 		}
+	}
+}
+
+func TestReportedAddresses(t *testing.T) {
+	c := Contact{Addresses: []string{"http://127.0.0.1:1", "https://a:1"}}
+	for _, step := range []struct {
+		reported  []string
+		isChanged bool
+		want      string
+	}{
+		{[]string{"https://a:1", "::"}, false, "http://127.0.0.1:1 https://a:1"},
+		{[]string{"http://b:1", "https://c:1/path"}, true, "https://c:1 http://127.0.0.1:1 https://a:1 https://b:1"},
+		{[]string{"https://b:1"}, false, "https://c:1 http://127.0.0.1:1 https://a:1 https://b:1"},
+		{[]string{"https://d:1"}, true, "http://127.0.0.1:1 https://a:1 https://d:1"},
+	} {
+		next, isChanged := c.WithReported(step.reported)
+		merged := Link{Contact: c}.merge(Link{Contact: next}).Contact
+		if got := strings.Join(merged.ListAddresses("https://c:1", 2), " "); got != step.want || isChanged != step.isChanged {
+			t.Errorf("after %v: %s (changed: %t), want %s", step.reported, got, isChanged, step.want)
+		}
+		c = next
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
@@ -14,6 +15,8 @@ const (
 	batchBytes = 2 << 20
 	// maxAttempts limits how often a delivery offers a record, for example because its ticket has become stale.
 	maxAttempts = 3
+	// offerLifetime is the time after which a delivery offers its unsent records again, so that few tickets are stale on a slow line.
+	offerLifetime = 30 * time.Second
 )
 
 // delivery takes up to MaxRecords records to the peer.
@@ -24,6 +27,9 @@ type delivery struct {
 	again      []Offer // the failed records that another attempt may deliver
 	postponed  []Offer // large records
 	takesLarge bool
+	outdated   []Offer // the unsent records whose offers are too old
+	isRetry    bool
+	staged     map[valueID]bool // the values that the previous attempt has sent ahead
 
 	// The request that is being filled, and the offer for each of its records.
 	request Request
@@ -31,10 +37,20 @@ type delivery struct {
 	size    int
 }
 
+// deliverBatch delivers records as their first sender, or as another replica.
+func (l *sender) deliverBatch(ctx context.Context, offers []Offer, isFirst bool) map[kv.Key]error {
+	if isFirst {
+		return l.deliverRecords(ctx, offers)
+	}
+	return l.deliverDeferred(ctx, offers)
+}
+
 // deliverRecords returns the keys that the peer has not acknowledged, with the reasons.
 func (l *sender) deliverRecords(ctx context.Context, offers []Offer) map[kv.Key]error {
-	d := &delivery{sender: l, failed: make(map[kv.Key]error)}
-	d.runAttempts(ctx, offers)
+	d := &delivery{sender: l, failed: make(map[kv.Key]error), staged: make(map[valueID]bool)}
+	for ; len(offers) > 0; offers, d.outdated = d.outdated, nil {
+		d.runAttempts(ctx, offers)
+	}
 	d.takesLarge = true
 	for _, o := range d.postponed {
 		select {
@@ -54,18 +70,24 @@ func (d *delivery) runAttempts(ctx context.Context, offers []Offer) {
 			delete(d.failed, o.Key)
 		}
 		d.again = nil
+		d.isRetry = attempt > 0
 		// The ticket comes before the read. In the other order, the peer could delete the value that was read, send the
 		// tombstone here, garbage-collect it, and then issue a ticket under which it accepts the value.
 		wanted, tickets := d.offerRecords(ctx, offers) // rule ticket-first
-		p := d.readMajority(ctx, wanted)
+		p, offered := d.readMajority(ctx, wanted), time.Now()
 		for i, o := range wanted {
 			if b := &p.ballots[i]; !b.isMajority(b.replied) {
 				d.failed[o.Key] = describeRecord(o.Key, errors.New(p.describeFailure()))
 			} else if err := d.packRecord(ctx, message.Fence{Digest: p.view.Digest()}, o, tickets[i]); err != nil {
 				d.failed[o.Key], d.again = describeRecord(o.Key, err), append(d.again, o)
 			}
-			if d.size >= batchBytes || i == len(wanted)-1 {
-				d.sendPacked(ctx)
+			if d.size < d.readPace().findRequestBytes() && i < len(wanted)-1 {
+				continue
+			}
+			d.sendPacked(ctx)
+			if time.Since(offered) > offerLifetime {
+				d.outdated = append(d.outdated, wanted[i+1:]...)
+				break
 			}
 		}
 		offers = d.again
@@ -188,21 +210,29 @@ func (d *delivery) packRecord(ctx context.Context, fence message.Fence, o Offer,
 	return nil
 }
 
-// collectValues returns the large values that fit into one request with their record, and sends the others ahead.
+// collectValues returns the large values that fit into one request with their record, and sends the others ahead. A value also
+// goes ahead if its transfer may outlast the ticket, so that the next attempt need not repeat it.
 func (d *delivery) collectValues(ctx context.Context, fence message.Fence, o Offer, r kv.Record, size int) (values []Value, err error) {
 	for _, v := range r.Live {
-		if !v.Value.External {
+		id := valueID{o.Key, v.Dot}
+		if !v.Value.External || d.staged[id] {
+			delete(d.staged, id)
 			continue
 		}
 		value := Value{Key: o.Key, Dot: v.Dot}
 		if value.Data, err = d.readValue(ctx, d.cfg.Self, fence, o.Key, v); err != nil {
 			return nil, err
 		}
-		if next := size + o.Key.Size() + len(value.Data); next <= maxValueBytes+batchBytes {
+		pace, next := d.readPace(), size+o.Key.Size()+len(value.Data)
+		isLengthy := (d.isRetry && len(value.Data) > minRequestBytes) || (pace.isSlow() && len(value.Data) > pace.requestBytes)
+		if !isLengthy && next <= maxValueBytes+batchBytes { // rule stage-ahead
 			values, size = append(values, value), next
-		} else if d.exchangeBatch(ctx, MethodMerge, &Request{Values: []Value{value}}, []Offer{o}); d.failed[o.Key] != nil {
+			continue
+		}
+		if d.exchangeBatch(ctx, MethodMerge, &Request{Values: []Value{value}}, []Offer{o}); d.failed[o.Key] != nil {
 			return nil, d.failed[o.Key]
 		}
+		d.staged[id] = true
 	}
 	return values, nil
 }

@@ -28,8 +28,9 @@ func (l *sender) readNumbers() numbers { return l.service.numbers.readCached(l.l
 // of this node's numbers.
 func (l *sender) serveNumbers(ctx context.Context, req *MemberRequest) (MemberReply, error) {
 	l.noteHeartbeat(req.heartbeat)
-	var reply MemberReply
-	if loss := l.cfg.CheckLoss(l.bucket); loss != nil && !errors.Is(loss, ErrPaused) {
+	loss := l.cfg.CheckLoss(l.bucket)
+	reply := MemberReply{results: reportTurn(loss != nil || l.checkHeartbeat() != nil)}
+	if loss != nil && !errors.Is(loss, ErrPaused) {
 		reply.failure = loss.Error()
 	}
 	raised, err := l.service.numbers.raiseNumbers(ctx, l.link.ID, req.numbers)
@@ -195,6 +196,9 @@ func (l *sender) recordHeartbeat(err error, mustPause bool) {
 		if l.beatFailure != nil {
 			l.positions.resetBackoff()
 		}
+		if time.Since(l.lastBeat) >= heartbeatLifetime {
+			l.turns.noteConnected()
+		}
 		l.lastBeat = time.Now()
 	case mustPause:
 		l.lastBeat = time.Time{}
@@ -257,10 +261,11 @@ func (l *sender) verifyHeartbeat(ctx context.Context, got heartbeatReply) error 
 		}
 	}
 	ahead, behind := got.sent.Sub(got.Clock.Time()), got.Clock.Time().Sub(got.received)
+	storeErr := l.storeAddresses(got.Addresses) // the next heartbeat tries again, and savePositions reports a disk that fails
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.ahead = min(ahead, kv.MaxAhead); len(got.Addresses) > 0 && !slices.Equal(l.learned, got.Addresses) {
-		l.learned, l.savedAt = got.Addresses, time.Time{}
+	if l.ahead = min(ahead, kv.MaxAhead); storeErr == nil && len(got.Addresses) > 0 {
+		l.oldAddresses = nil
 	}
 	switch off := max(ahead, behind); {
 	case got.IsRolledBack:

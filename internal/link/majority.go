@@ -81,6 +81,13 @@ type memberResult struct {
 // callMember starts a call, and sends exactly one result to the channel, which must have room for it.
 func (l *sender) callMember(to kv.NodeID, req *MemberRequest, results chan<- memberResult) {
 	req.bucket, req.link = l.bucket, l.link.ID
+	finishCall := func(got memberResult) {
+		if req.op == opNumbers {
+			l.turns.noteReport(got)
+		}
+		l.storeHints(req, got)
+		results <- got
+	}
 	size, err := countBytes(req.parcels, req.values), errMemberDown
 	if l.cfg.Members.Connected(to) || l.cfg.IsAlive(to) {
 		err = l.service.calls.startCall(to, size, func(ctx context.Context) {
@@ -96,14 +103,11 @@ func (l *sender) callMember(to kv.NodeID, req *MemberRequest, results chan<- mem
 			if req.op == opRead && to != l.cfg.Self && got.err == nil {
 				l.repairCopies(ctx, req, &got)
 			}
-			l.storeHints(req, got)
-			results <- got
+			finishCall(got)
 		})
 	}
 	if err != nil {
-		got := memberResult{from: to, err: err}
-		l.storeHints(req, got)
-		results <- got
+		finishCall(memberResult{from: to, err: err})
 	}
 }
 

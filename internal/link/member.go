@@ -26,6 +26,7 @@ const (
 	opStore                    // merge records
 	opStage                    // keep values for a later opStore
 	opConfirm                  // only return the incarnation
+	opConsult                  // ask a first sender whether it has delivered records
 )
 
 // MemberRequest is a call to a node of the same cluster.
@@ -39,9 +40,10 @@ type MemberRequest struct {
 	numbers   numbers
 	heartbeat Heartbeat // the peer's heartbeat that has caused the call, if any
 	offers    []Offer
-	reaps     []uint64 // for opRead, the caller's reap number for each offer
+	reaps     []uint64 // for opRead, the caller's reap number for each offer; for opConsult, its ticket
 	parcels   []kv.Parcel
 	values    []Value
+	resyncs   uint64 // only for opConsult
 }
 
 // MemberReply is the reply to a [MemberRequest].
@@ -59,7 +61,11 @@ func (r *MemberRequest) Append(dst []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(wire.AppendString(dst, r.bucket), uint64(r.link))
 	dst = appendHeartbeat(r.numbers.appendTo(dst), r.heartbeat)
 	dst = wire.AppendUint64s(wire.AppendList(dst, r.offers, appendOffer), r.reaps)
-	return wire.AppendList(wire.AppendList(dst, r.parcels, appendParcel), r.values, appendValue)
+	dst = wire.AppendList(wire.AppendList(dst, r.parcels, appendParcel), r.values, appendValue)
+	if r.op == opConsult {
+		dst = binary.AppendUvarint(dst, r.resyncs)
+	}
+	return dst
 }
 
 // DecodeMemberRequest is the inverse of [MemberRequest.Append]. The request shares memory with b.
@@ -72,7 +78,10 @@ func DecodeMemberRequest(b []byte) (*MemberRequest, error) {
 		numbers: readNumbers(rd), heartbeat: readHeartbeat(rd), offers: readOffers(rd), reaps: wire.ReadUint64s[uint64](rd, MaxRecords),
 		parcels: readParcels(rd), values: readValues(rd),
 	}
-	rd.RejectIf(r.op > opConfirm || (r.op == opRead && len(r.reaps) != len(r.offers)))
+	if r.op == opConsult {
+		r.resyncs = rd.Uvarint()
+	}
+	rd.RejectIf(r.op > opConsult || ((r.op == opRead || r.op == opConsult) && len(r.reaps) != len(r.offers)))
 	return r, rd.Finish("link request")
 }
 
@@ -121,6 +130,8 @@ func (s *Service) performOperation(ctx context.Context, req *MemberRequest) (rep
 		return reply, nil
 	case req.op == opNumbers:
 		return l.serveNumbers(ctx, req)
+	case req.op == opConsult:
+		return l.serveConsult(view, req), nil
 	case req.op == opRead:
 		return s.readRecords(req), nil
 	case req.op == opStage:

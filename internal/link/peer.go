@@ -6,54 +6,54 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"net/url"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
 const (
-	// A call may take this long, and another second for each minBytesPerSecond of its body.
+	// A call may take this long, and the time that [pace] allows for its body.
 	heartbeatTimeout, batchTimeout = 5 * time.Second, 15 * time.Second
-	minBytesPerSecond              = 32 << 10
-	// A call goes to the next address too once it has taken minHedgeDelay more than twice the usual time, and another second
-	// for each hedgeBytesPerSecond.
+	// A call is slow once it has taken minHedgeDelay more than twice the usual time, and another second for each hedgeBytesPerSecond.
 	minHedgeDelay       = 250 * time.Millisecond
 	hedgeBytesPerSecond = 512 << 10
-	// A call above largeCallBytes goes to the next address only if a probe of the current one fails within probeTimeout.
-	largeCallBytes, probeTimeout = 128 << 10, 3 * time.Second
+	// A slow call goes to the next address too, but only if a probe of the current one fails within probeTimeout. A call of up to
+	// tinyCallBytes needs no probe, because a copy of it costs about as much.
+	tinyCallBytes, probeTimeout = 1 << 10, 3 * time.Second
+	maxProbeInterval            = 10 * time.Second
 )
 
-// listAddresses returns the configured addresses, and then the other ones that the peer has reported. Those always use HTTPS,
-// even if the operator has configured plain HTTP for a tunnel.
-func listAddresses(configured, learned []string) []string {
-	all := slices.Clone(configured)
-	for _, address := range learned {
-		u, err := url.Parse(address)
-		if err != nil || u.Hostname() == "" {
-			continue
-		}
-		address = "https://" + u.Host
-		if !slices.Contains(all, address) {
-			all = append(all, address)
-		}
+// storeAddresses adds the addresses that the peer has reported to the bucket table, where commands and new nodes find them.
+func (l *sender) storeAddresses(reported []string) error {
+	link, _ := l.readEntry().FindLink(l.link.ID)
+	if _, isChanged := link.Contact.WithReported(reported); !isChanged {
+		return nil
 	}
-	return all
+	return l.cfg.ChangeBuckets(func(t bucket.Table) (bucket.Table, error) {
+		e, _ := t.Get(l.bucket)
+		link, exists := e.FindLink(l.link.ID)
+		if !exists {
+			return t, nil
+		}
+		link.Contact, _ = link.Contact.WithReported(reported) // rule share-addresses
+		return t.MergeLink(l.bucket, link), nil
+	})
 }
 
 // planCall returns the addresses in the order in which to try them, and how long such a call usually takes.
-func (l *sender) planCall(m Method, configured []string) ([]string, time.Duration) {
+func (l *sender) planCall(m Method, contact bucket.Contact) ([]string, time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	all := listAddresses(configured, l.learned)
-	first := slices.Index(all, l.preferred)
-	if first < 0 { // spread the nodes of this cluster over those of the peer
-		first = max(0, slices.Index(l.cfg.ListMembers(), l.cfg.Self)) % max(1, len(configured))
+	if old, isAny := (bucket.Contact{}).WithReported(l.oldAddresses); isAny {
+		contact.Addresses = slices.Concat(contact.Addresses, old.Addresses)
 	}
-	return slices.Concat(all[first:], all[:first]), max(l.callTimes[m], l.callTimes[MethodHeartbeat])
+	// At first, spread the nodes of this cluster over those of the peer.
+	all := contact.ListAddresses(l.preferred, max(0, slices.Index(l.cfg.ListMembers(), l.cfg.Self)))
+	return all, max(l.callTimes[m], l.callTimes[MethodHeartbeat])
 }
 
 func updateAverage(average, sample time.Duration) time.Duration {
@@ -63,7 +63,7 @@ func updateAverage(average, sample time.Duration) time.Duration {
 // callPeer sends a request to any node of the peer.
 func (l *sender) callPeer(ctx context.Context, m Method, req *Request) (Reply, error) {
 	link, _ := l.readEntry().FindLink(l.link.ID)
-	addresses, usual := l.planCall(m, link.Contact.Addresses)
+	addresses, usual := l.planCall(m, link.Contact)
 	if !l.serves(link) || len(addresses) == 0 || l.cfg.Transport == nil {
 		return Reply{}, &obstacleError{ObstacleUnreachable, "the link has no address: repeat starling link add"}
 	}
@@ -73,25 +73,32 @@ func (l *sender) callPeer(ctx context.Context, m Method, req *Request) (Reply, e
 	}
 	req.Link, req.To = link.ID, link.PeerCluster
 	call := Call{CA: link.Contact.CA, Token: token, Bucket: l.bucket, Method: m, Body: req.Encode(m)}
-	size, timeout, clockWait := time.Duration(len(call.Body)), batchTimeout, time.Duration(0)
+	size, timeout, clockWait := len(call.Body), batchTimeout, time.Duration(0)
 	if m == MethodHeartbeat {
 		timeout = heartbeatTimeout
 	}
 	if m == MethodMerge {
 		clockWait, _ = l.readDelays()
 	}
-	ctx, cancel := context.WithTimeout(ctx, timeout+clockWait+size*time.Second/minBytesPerSecond) //nolint:durationcheck // size is a count
+	began, timeout := time.Now(), timeout+clockWait
+	ctx, cancel := context.WithTimeout(ctx, timeout+l.readPace().findTransferLimit(size)) // rule slow-timeout
 	defer cancel()
-	hedgeDelay := minHedgeDelay + 2*usual + clockWait + size*time.Second/hedgeBytesPerSecond //nolint:durationcheck // likewise
-	var probe []byte
-	if size > largeCallBytes {
-		probe = (&Request{Link: req.Link, To: req.To}).Encode(MethodOffer)
+	h := hedging{delay: minHedgeDelay + 2*usual + clockWait + findTransferTime(size, hedgeBytesPerSecond)}
+	if size > tinyCallBytes {
+		h.probe = (&Request{Link: req.Link, To: req.To}).Encode(MethodOffer)
+		h.isLost = func() bool { // a connection may not survive an outage, and nothing need say so
+			return time.Since(began) > timeout+findTransferTime(size, fastBytesPerSecond) &&
+				(l.checkHeartbeat() != nil || l.turns.hasReconnectedSince(began))
+		}
 	}
-	got, tried := sendHedged(ctx, l.cfg.Transport, call, addresses, hedging{hedgeDelay, probe})
+	got, tried := sendHedged(ctx, l.cfg.Transport, call, addresses, h)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if time.Since(l.lastBeat) < heartbeatLifetime { // in an outage, calls of all sizes time out
 		l.requestLimit.noteResult(req, got.err)
+		if m == MethodMerge || got.err != nil { // a quick offer says little about the line
+			l.pace.noteCall(size, got.took-clockWait, got.err)
+		}
 	}
 	if got.err != nil || got.reply.Failure != "" { // another node of the peer may reach more replicas
 		l.preferred = addresses[tried%len(addresses)]
@@ -147,11 +154,12 @@ func rankError(err error) int {
 
 // hedging says when a call goes to the next address too.
 type hedging struct {
-	delay time.Duration
-	probe []byte // an empty offer, if the call is large
+	delay  time.Duration
+	probe  []byte      // an empty offer, unless the call is tiny
+	isLost func() bool // whether to give up before the deadline; may be nil
 }
 
-// watchCall returns a channel that fires when the call seems stuck. A large call to a responsive node is probably limited by
+// watchCall returns a channel that fires when the call seems stuck. A call to a responsive node is probably limited by
 // the bandwidth, so a second copy would only slow it down.
 func (h hedging) watchCall(ctx context.Context, t Transport, call Call, running *sync.WaitGroup) <-chan time.Time {
 	if h.probe == nil {
@@ -160,7 +168,7 @@ func (h hedging) watchCall(ctx context.Context, t Transport, call Call, running 
 	stuck := make(chan time.Time)
 	call.Method, call.Body = MethodOffer, h.probe
 	running.Go(func() {
-		for deadline.Sleep(ctx, h.delay) == nil {
+		for pause := h.delay; deadline.Sleep(ctx, pause) == nil; pause = max(pause, min(2*pause, maxProbeInterval)) {
 			probing, cancel := context.WithTimeout(ctx, max(probeTimeout, h.delay))
 			_, err := t.Send(probing, call)
 			if cancel(); err != nil {
@@ -172,6 +180,15 @@ func (h hedging) watchCall(ctx context.Context, t Transport, call Call, running 
 	return stuck
 }
 
+// cancelIfLost returns when the call has ended, or is given up.
+func (h hedging) cancelIfLost(ctx context.Context, cancel func()) {
+	for h.isLost != nil && deadline.Sleep(ctx, heartbeatInterval) == nil {
+		if h.isLost() {
+			cancel()
+		}
+	}
+}
+
 // sendHedged tries the next address whenever one fails or is slow, and returns the first reply. All requests are idempotent.
 func sendHedged(ctx context.Context, t Transport, call Call, addresses []string, h hedging) (best callResult, tried int) {
 	var running sync.WaitGroup
@@ -179,6 +196,7 @@ func sendHedged(ctx context.Context, t Transport, call Call, addresses []string,
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	results := make(chan callResult, len(addresses))
+	running.Go(func() { h.cancelIfLost(ctx, cancel) })
 	for failed := 0; ; {
 		var hedge <-chan time.Time
 		if tried == 0 || (tried < len(addresses) && ctx.Err() == nil) {

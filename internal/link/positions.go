@@ -23,10 +23,18 @@ func chooseLater(a, b position) position {
 	return b
 }
 
+func chooseEarlier(a, b position) position {
+	if chooseLater(a, b) == a {
+		return b
+	}
+	return a
+}
+
 // positions holds the position of every partition. Most share the position of the change log. A partition is *behind* if the
 // log has not delivered one of its changes, and only a scan can then advance it.
 type positions struct {
 	log        position // every earlier change in the log is acknowledged, or has put its partition behind
+	firstLog   position // likewise, but without the changes that this node has deferred to another sender
 	partitions []partitionState
 	scannedAt  time.Time // when the scan of a partition last succeeded
 }
@@ -34,7 +42,8 @@ type positions struct {
 type partitionState struct {
 	own      position
 	isBehind bool
-	misses   uint64 // counts the calls of markBehind
+	misses   uint64    // counts the calls of markBehind
+	deferred kv.Moment // no later change in the log was deferred to another sender
 
 	failures int // of consecutive scans
 	failure  error
@@ -49,6 +58,19 @@ func (p *positions) find(partition int) position {
 	return chooseLater(s.own, p.log)
 }
 
+// hasDeferred reports whether a change from the log may still wait for another sender.
+func (p *positions) hasDeferred(partition int) bool {
+	return p.partitions[partition].deferred > p.find(partition).sequence
+}
+
+// findDelivered is like find, but is not held back by the changes that other partitions have deferred.
+func (p *positions) findDelivered(partition int) kv.Moment {
+	if p.partitions[partition].isBehind || p.hasDeferred(partition) {
+		return p.find(partition).sequence
+	}
+	return max(p.find(partition).sequence, p.firstLog.sequence)
+}
+
 // markBehind must be called before the log's position passes the change that was not delivered.
 func (p *positions) markBehind(partition int) {
 	s := &p.partitions[partition]
@@ -58,7 +80,7 @@ func (p *positions) markBehind(partition int) {
 // finishScan records a fully acknowledged scan. began and misses are the values from before it.
 func (p *positions) finishScan(partition int, began position, misses uint64) {
 	s := &p.partitions[partition]
-	*s = partitionState{own: began, isBehind: s.misses != misses, misses: s.misses}
+	*s = partitionState{own: began, isBehind: s.misses != misses, misses: s.misses, deferred: s.deferred}
 }
 
 // findFailure returns what blocks a partition. Its last failure does not count while the retry only waits behind scans that

@@ -3,7 +3,6 @@ package link
 import (
 	"bytes"
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -41,13 +40,6 @@ func TestFilterRefusesRecords(t *testing.T) {
 		if err := f.checkRecord(key, r); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("got %v, want %q", err, want)
 		}
-	}
-}
-
-func TestLearnedAddressesKeepHTTPS(t *testing.T) {
-	got := listAddresses([]string{"http://localhost:1"}, []string{"https://a:1", "http://a:1", "http://b:1/path", "c"})
-	if !slices.Equal(got, []string{"http://localhost:1", "https://a:1", "https://b:1"}) {
-		t.Error(got)
 	}
 }
 

@@ -61,6 +61,10 @@ func listSampleMessages() map[string]sampleMessage {
 			heartbeat: heartbeat, offers: offers, reaps: []uint64{23, 24}, parcels: parcels, values: values,
 		}, DecodeMemberRequest)
 	}
+	samples["member-consult"] = newSample(&MemberRequest{
+		Fence: message.Fence{Digest: 22, Full: []byte("view")}, op: opConsult, bucket: "carts", link: 19, numbers: stored,
+		heartbeat: heartbeat, offers: offers, reaps: []uint64{23, 24}, parcels: parcels, values: values, resyncs: 25,
+	}, DecodeMemberRequest)
 	return samples
 }
 

@@ -3,6 +3,7 @@ package link
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -21,25 +22,30 @@ const (
 
 var scanBackoff = deadline.Backoff{Initial: scanInterval, Max: 15 * time.Second}
 
-// scanBacklog sends the changes of the partitions that are behind. New changes do not wait for it.
-func (l *sender) scanBacklog(ctx context.Context) {
+// scanOwnBacklog sends the changes of the partitions that are behind, and of which this node is the first sender. New changes do
+// not wait for it.
+func (l *sender) scanOwnBacklog(ctx context.Context) {
 	for deadline.Sleep(ctx, scanInterval) == nil {
-		if l.checkHeartbeat() != nil {
-			continue
-		}
-		first, others := l.listDue()
-		if !l.scanPartitions(ctx, first) { // other nodes are sending the rest, and rely on this one for these
-			continue
-		}
-		if _, headStart := l.readDelays(); len(others) > 0 && deadline.Sleep(ctx, heartbeatInterval+headStart) == nil {
-			l.scanPartitions(ctx, others) // rule every-node
+		l.scanPartitions(ctx, l.listDue(true), true)
+	}
+}
+
+// scanDeferredBacklog does the same for all other partitions.
+func (l *sender) scanDeferredBacklog(ctx context.Context) {
+	for deadline.Sleep(ctx, scanInterval) == nil {
+		due := l.listDue(false)
+		if _, headStart := l.readDelays(); len(due) > 0 && deadline.Sleep(ctx, heartbeatInterval+headStart) == nil {
+			l.scanPartitions(ctx, due, false) // rule every-node
 		}
 	}
 }
 
-// listDue returns the partitions to scan, by whether this node is their first sender. The oldest positions come first, so that
+// listDue returns the partitions to scan, of which this node is or is not the first sender. The oldest positions come first, so that
 // a node that keeps restarting still reaches every partition.
-func (l *sender) listDue() (first, others []int) {
+func (l *sender) listDue(isFirst bool) []int {
+	if l.checkHeartbeat() != nil {
+		return nil
+	}
 	var due []int
 	now, view := time.Now(), l.cfg.View()
 	l.mu.Lock()
@@ -50,20 +56,14 @@ func (l *sender) listDue() (first, others []int) {
 	}
 	slices.SortStableFunc(due, func(a, b int) int { return cmp.Compare(l.positions.find(a).sequence, l.positions.find(b).sequence) })
 	l.mu.Unlock()
-	for _, p := range due {
-		if l.isFirstSender(view, ring.Partition(p)) {
-			first = append(first, p)
-		} else {
-			others = append(others, p)
-		}
-	}
-	return first, others
+	return slices.DeleteFunc(due, func(p int) bool { return l.isFirstSender(view, ring.Partition(p)) != isFirst })
 }
 
 // scan delivers the changes of several partitions in shared batches. Each partition advances once its own records are acknowledged.
 type scan struct {
 	*sender
 
+	isFirst bool
 	began   position
 	slots   chan struct{}
 	running sync.WaitGroup
@@ -83,10 +83,10 @@ type partitionScan struct {
 	failure    error
 }
 
-// scanPartitions returns false if it has stopped early, because the link is interrupted.
-func (l *sender) scanPartitions(ctx context.Context, partitions []int) bool {
+// scanPartitions stops early if the link is interrupted. It skips a partition whose first sender has changed to or from this node.
+func (l *sender) scanPartitions(ctx context.Context, partitions []int, isFirst bool) {
 	if len(partitions) == 0 {
-		return true
+		return
 	}
 	scans := make([]partitionScan, len(partitions))
 	l.mu.Lock()
@@ -95,21 +95,23 @@ func (l *sender) scanPartitions(ctx context.Context, partitions []int) bool {
 	}
 	l.mu.Unlock()
 	s := &scan{sender: l, began: position{at: time.Now(), sequence: l.cfg.Store.Sequence()}, slots: make(chan struct{}, maxScanBatches)}
-	s.resumed = s.began.at
+	s.isFirst, s.resumed = isFirst, s.began.at
 	defer s.running.Wait()
 	scanner := l.cfg.Store.NewScanner(l.bucket)
 	for i := range scans {
 		p := &scans[i]
+		if l.isFirstSender(l.cfg.View(), ring.Partition(p.partition)) != isFirst {
+			continue
+		}
 		err := scanner(uint16(p.partition), p.since, func(page []Offer) error { return s.addPage(ctx, p, page) })
 		if cmp.Or(ctx.Err(), l.checkHeartbeat()) != nil {
-			return false
+			return
 		}
 		l.mu.Lock()
 		s.finishPart(p, err)
 		l.mu.Unlock()
 	}
 	s.startBatch(ctx)
-	return true
 }
 
 func (s *scan) addPage(ctx context.Context, p *partitionScan, page []Offer) error {
@@ -129,11 +131,14 @@ func (s *scan) startBatch(ctx context.Context) {
 	offers, sources := s.offers, s.sources
 	s.offers, s.sources = nil, nil
 	_ = s.cfg.Budget.Pause(ctx, budget.LinkScan, uint64(s.began.at.UnixNano()), time.Since(s.resumed))
+	if s.readPace().isSlow() {
+		s.running.Wait()
+	}
 	s.slots <- struct{}{}
 	_ = deadline.Sleep(ctx, startGap)
 	s.resumed = time.Now()
 	s.running.Go(func() {
-		failed := s.deliverRecords(ctx, offers)
+		failed := s.deliverBatch(ctx, offers, s.isFirst)
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		for i, p := range sources {
@@ -148,7 +153,7 @@ func (s *scan) startBatch(ctx context.Context) {
 func (s *scan) finishPart(p *partitionScan, err error) {
 	p.unfinished, p.failure = p.unfinished-1, cmp.Or(p.failure, err)
 	switch state := &s.positions.partitions[p.partition]; {
-	case p.unfinished > 0:
+	case p.unfinished > 0, errors.Is(p.failure, errReassigned):
 	case p.failure == nil:
 		s.positions.finishScan(p.partition, s.began, p.misses) // rule position-first
 		s.positions.scannedAt = time.Now()

@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// sender is one node's end of one link. Its goroutines are sendHeartbeats, followLog and scanBacklog. A resync replaces it.
+// sender is one node's end of one link. Its goroutines are sendHeartbeats, followLog and two scanners. A resync replaces it.
 type sender struct {
 	service *Service
 	cfg     *Config
@@ -24,6 +24,7 @@ type sender struct {
 	stop    func()
 	opened  kv.Moment     // the change log is followed from here on
 	large   chan struct{} // held while a large record is in memory
+	turns   turns
 
 	// Only sendHeartbeats uses these fields.
 	confirmed uint64 // the latest heartbeat number that the peer has stored
@@ -41,11 +42,12 @@ type sender struct {
 	beatFailure  error
 	saveFailure  error
 	ahead        time.Duration // how far this cluster's clock is at least ahead of the peer's
-	learned      []string      // the addresses that the peer has reported
+	oldAddresses []string      // those that the peer reported to release 0.6, until the bucket table has the current ones
 	preferred    string        // the address that is tried first
 	callTimes    map[Method]time.Duration
 	deliveryTime time.Duration // moving average
 	requestLimit requestLimit
+	pace         pace
 	counts       Counts
 }
 
@@ -62,6 +64,7 @@ func openSender(ctx context.Context, s *Service, name string, link bucket.Link) 
 	l := &sender{
 		service: s, cfg: &s.cfg, bucket: name, link: link, large: make(chan struct{}, 1), callTimes: make(map[Method]time.Duration),
 		releaser: releaser{reports: make(map[kv.NodeID]report)}, nonce: s.cfg.Random(),
+		turns: turns{members: make(map[kv.NodeID]memberTurn)},
 	}
 	if err := s.cfg.Store.EnableWatch(); err != nil {
 		return nil, err
@@ -75,7 +78,7 @@ func openSender(ctx context.Context, s *Service, name string, link bucket.Link) 
 	rd := wire.NewReader(stored)
 	rd.Version(entryVersion)
 	resyncs, partitions := rd.Uvarint(), s.cfg.View().Partitions()
-	l.learned, l.positions = readAddresses(rd), readPositions(rd)
+	l.oldAddresses, l.positions = readAddresses(rd), readPositions(rd)
 	if rd.Err() != nil || len(l.positions.partitions) != partitions { // starting over is always safe
 		l.positions.partitions = slices.Repeat([]partitionState{{own: position{at: time.Now()}, isBehind: true}}, partitions)
 	}
@@ -87,7 +90,7 @@ func openSender(ctx context.Context, s *Service, name string, link bucket.Link) 
 	return l, nil
 }
 
-// idleSaveInterval is how often unchanged positions are stored, so that their times and the peer's addresses stay current.
+// idleSaveInterval is how often unchanged positions are stored, so that their times stay current.
 const idleSaveInterval = 30 * time.Second
 
 // savePositions stores the positions, and then passes them on to garbage collection. The write syncs all earlier changes, and a
@@ -95,7 +98,7 @@ const idleSaveInterval = 30 * time.Second
 func (l *sender) savePositions(ctx context.Context) {
 	l.mu.Lock()
 	current := l.positions.listSequences()
-	encoded := l.positions.appendTo(wire.AppendList(binary.AppendUvarint([]byte{entryVersion}, l.link.Resyncs), l.learned, appendText))
+	encoded := l.positions.appendTo(wire.AppendList(binary.AppendUvarint([]byte{entryVersion}, l.link.Resyncs), l.oldAddresses, appendText))
 	l.mu.Unlock()
 	var err error
 	if !slices.Equal(current, l.saved) || time.Since(l.savedAt) > idleSaveInterval {
@@ -133,18 +136,7 @@ func (l *sender) newFilter(behind time.Duration) filter {
 	return filter{bucket: l.bucket, types: l.link.Types, now: l.cfg.Clock.Time().Add(-behind)}
 }
 
-// isFirstSender reports whether this node is the first of a partition's replicas that seems to be up. The others wait before
-// they offer a record, and then usually find that the peer has it. This only saves work.
-func (l *sender) isFirstSender(view ring.View, partition ring.Partition) bool {
-	for _, id := range view.Owners(partition, kv.MaxN) {
-		if id == l.cfg.Self || (l.cfg.Members.Connected(id) && l.cfg.IsAlive(id)) {
-			return id == l.cfg.Self
-		}
-	}
-	return false
-}
-
-// Limits on the head start of a partition's first sender.
+// Limits on the head start of a partition's first sender, after which the other replicas consult it.
 const minHeadStart, maxHeadStart = 400 * time.Millisecond, 5 * time.Second
 
 // readDelays returns how far this cluster's clock is ahead of the peer's, and the head start of a partition's first sender.
@@ -180,7 +172,7 @@ func (l *sender) readStatus() Status {
 	stranded, isStranded := l.cfg.MeasureStranded(l.bucket)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	status := Status{Partitions: len(l.positions.partitions), Counts: l.counts}
+	status := Status{Partitions: len(l.positions.partitions), Counts: l.counts, Address: l.preferred}
 	status.Lag, _ = l.positions.measureLag(time.Now())
 	status.Lag, status.IsConnected = max(status.Lag, stranded), err == nil
 	err = cmp.Or(l.beatFailure, err, loss, l.saveFailure)

@@ -24,6 +24,8 @@ type Store interface {
 	// EnableWatch makes the store number its changes. Sequence returns the number up to which all are readable.
 	EnableWatch() error
 	Sequence() kv.Moment
+	// Floor returns the sequence number that stands for the records from before EnableWatch.
+	Floor() kv.Moment
 	// ReadLog returns the bucket's changes after since without waiting. complete is false if the log lacks some.
 	ReadLog(ctx context.Context, bucket string, since kv.Moment) (changes []kv.News, until kv.Moment, complete bool)
 	// NewScanner returns a function that finds the bucket's changes up to the current sequence number.
@@ -81,7 +83,9 @@ type Config struct {
 	IsAlive     func(kv.NodeID) bool
 	IsReady     func() bool // whether the members have ruled out a rollback of this node's disk
 	UnsealToken func(bucket.Link) (string, error)
-	Addresses   func() []string // of this cluster's members; may be nil
+	Addresses   func() []string // of this cluster's nodes, members first; may be nil
+	// ChangeBuckets changes this node's bucket table, which then spreads to the other nodes. It waits for the disk.
+	ChangeBuckets func(change func(bucket.Table) (bucket.Table, error)) error
 	// StoreHint notes that a replica has missed one of this node's records.
 	StoreHint func(target kv.NodeID, partition uint16, key kv.Key)
 	// Incarnation returns a number that changes when this node restarts, or detects lost or damaged data.
@@ -186,7 +190,7 @@ func (s *Service) ensureSender(ctx context.Context, name string, link bucket.Lin
 	running, cancel := context.WithCancel(ctx)
 	var loops sync.WaitGroup
 	l.stop = func() { cancel(); loops.Wait() }
-	for _, loop := range []func(context.Context){l.sendHeartbeats, l.followLog, l.scanBacklog} {
+	for _, loop := range []func(context.Context){l.sendHeartbeats, l.followLog, l.scanOwnBacklog, l.scanDeferredBacklog} {
 		delay := s.drawDelay()
 		loops.Go(func() {
 			if deadline.Sleep(running, delay) == nil {

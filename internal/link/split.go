@@ -10,8 +10,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// limitLifetime is the time after which a sender tries requests of the full size again.
-const limitLifetime = 10 * time.Minute
+const (
+	// limitLifetime is the time after which a sender tries requests of the full size again.
+	limitLifetime = 10 * time.Minute
+	// largeCallBytes is the size above which a timeout counts as a limit on the size.
+	largeCallBytes = 128 << 10
+)
 
 // requestLimit is the size of requests that a proxy or a slow network lets through. The zero value allows any size.
 type requestLimit struct {

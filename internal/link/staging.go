@@ -59,5 +59,7 @@ func (s *stagedValues) findValue(key kv.Key, v kv.Version) ([]byte, error) {
 func (s *stagedValues) dropKey(key kv.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.values = slices.DeleteFunc(s.values, func(o stagedValue) bool { return o.Key == key || time.Since(o.added) > stagingTime })
+	s.values = slices.DeleteFunc(s.values, func(o stagedValue) bool { // on a slow line, a sibling of the same size may be on its way
+		return o.Key == key || time.Since(o.added) > stagingTime+findTransferTime(len(o.Data), slowBytesPerSecond)
+	})
 }

@@ -43,6 +43,8 @@ type Status struct {
 	Reason   string
 	// IsConnected is true if a recent heartbeat has shown that neither cluster was rolled back or cloned.
 	IsConnected bool
+	// Address is the address of the peer that the node tries first. It is empty until the first call has ended.
+	Address string
 }
 
 // Counts holds the totals since the node started or the link was added.

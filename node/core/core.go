@@ -72,7 +72,9 @@ type World struct {
 	// and must not block. Both may be nil if no bucket is ever linked.
 	Links         link.Transport
 	LinkAddresses func() []string
-	Log           *zap.Logger
+	// WaitingAddresses does the same for the live nodes that are not members yet. It may be nil.
+	WaitingAddresses func() []string
+	Log              *zap.Logger
 }
 
 // Options holds the settings of a [Core]. If the field Repairs is zero, the repairs use their default

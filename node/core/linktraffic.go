@@ -19,12 +19,23 @@ func (c *Core) initLinks() {
 		Self: c.id, Store: linkStore{c.store, c}, Replica: c.replica, Members: c.client, Transport: c.world.Links, Clock: c.world.Clock,
 		Log: c.world.Log.Named("link"), DefaultN: c.opts.Defaults.N, Buckets: c.Buckets, View: c.views.Current,
 		ListMembers: func() []kv.NodeID { return broadcast.MemberIDs(c.pendingLayouts.ActiveView()) },
-		IsAlive:     c.discovery.Alive, Budget: c.world.Budget, UnsealToken: c.UnsealLinkToken, Addresses: c.world.LinkAddresses,
+		IsAlive:     c.discovery.Alive, Budget: c.world.Budget, UnsealToken: c.UnsealLinkToken, Addresses: c.listReportedAddresses,
 		IsReady:   func() bool { return c.Registered() && c.world.Clock.Runs() && c.views.Current().Newest() != nil },
 		CheckLoss: func(name string) error { return c.linkSetup.CheckLoss(name) }, MeasureStranded: c.measureStranded,
 		Changed: c.linksDue, StoreHint: c.repairs.ReportMissed, Random: forkRandom(func() uint64 { return c.ledger.Start().Nonce }),
 		Incarnation: func() uint64 { return c.ledger.Start().Nonce + c.ledger.CountLosses() }, OnResume: c.opts.Turn,
+		ChangeBuckets: setupAdapter{c}.ChangeTable,
 	})
+}
+
+// listReportedAddresses includes the nodes that wait to join. A small cluster can replace all its members between two heartbeats.
+func (c *Core) listReportedAddresses() (all []string) {
+	for _, list := range []func() []string{c.world.LinkAddresses, c.world.WaitingAddresses} {
+		if list != nil {
+			all = append(all, list()...)
+		}
+	}
+	return all
 }
 
 // measureStranded reports whether this node has fallback records that the replicas may lack, and their age if it is known.

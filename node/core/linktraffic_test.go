@@ -341,6 +341,7 @@ func TestLinkIsolatesOddRecords(t *testing.T) {
 		west.requireKeys("good", 1, 1)
 		west.requireKeys("huge", 1, 2)
 		west.requireKeys("k", 50, 1)
+		time.Sleep(15 * time.Second) // until the other replicas have stopped waiting for the first
 		if s := east.cores[0].LinkStatus()[0]; s.Behind != 1 || !strings.Contains(s.Reason, "b/bad0") {
 			t.Errorf("status: %+v", s)
 		}
@@ -355,7 +356,7 @@ func TestLinkAdaptsToBodyLimit(t *testing.T) {
 		west.requireKeys("k", 40, 1)
 		east.requireObstacle("")
 		east.putKeys("large", 1, 6*kv.InlineLimit)
-		time.Sleep(10 * time.Second)
+		time.Sleep(20 * time.Second) // until the other replicas have stopped waiting for the first
 		east.requireObstacle(link.ObstacleRefused)
 	})
 }

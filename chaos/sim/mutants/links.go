@@ -6,13 +6,14 @@ import "slices"
 const (
 	linkDelivers     = "linked clusters converge, and lose no write"
 	linkKeepsDeleted = "no deleted value returns across a link"
+	linkCatchesUp    = "a link catches up on a line that is faster than the writes"
 	linkCollects     = "linked clusters collect their garbage"
 )
 
 // linkBugs leaves out each rule of links in turn.
 func linkBugs() []plantedBug {
 	return slices.Concat(linkSenderBugs(), linkReceiverBugs(), linkGarbageBugs(), linkRefusalBugs(),
-		heartbeatStorageBugs(), heartbeatCheckBugs(), linkDiskBugs())
+		heartbeatStorageBugs(), heartbeatCheckBugs(), linkDiskBugs(), linkLineBugs())
 }
 
 func omitLinkRule(rule, breaks, scene string, first edit, more ...edit) plantedBug {
@@ -25,10 +26,10 @@ func omitLinkRule(rule, breaks, scene string, first edit, more ...edit) plantedB
 func linkSenderBugs() []plantedBug {
 	const follow, delivery = "internal/link/follow.go", "internal/link/delivery.go"
 	return []plantedBug{
-		omitLinkRule("every-node", linkDelivers, "one_sender", edit{follow, "page.others = append(page.others, key)", ""}),
+		omitLinkRule("every-node", linkDelivers, "one_sender", edit{follow, "deferred.keys = append(deferred.keys, key)", ""}),
 		omitLinkRule("relay", linkDelivers, "chain", edit{follow, "else if !r.Absent() {", "else if r.Mine.Actor != 0 {"}),
 		omitLinkRule("position-first", linkDelivers, "change_during_a_pass",
-			edit{follow, "f.positions.log = page.until", "f.positions.log = position{f.cfg.Store.Sequence(), page.until.at}"}),
+			edit{follow, "chooseEarlier(f.first.finished, f.deferred.finished)", "position{f.cfg.Store.Sequence(), f.first.finished.at}"}),
 		omitLinkRule("majority-read", linkKeepsDeleted, "stale_sender", edit{delivery, "!l.coversRecord(o.Key, r.Record)", "false"}),
 		omitLinkRule("in-sync", linkKeepsDeleted, "wiped_witness", edit{"internal/link/member.go", "err == nil && !got.InSync", "false"}),
 		omitLinkRule("ticket-first", linkKeepsDeleted, "late_offer",
@@ -44,6 +45,22 @@ func linkSenderBugs() []plantedBug {
 			edit{"internal/recovery/quarantine/review.go", "q.IsLinked(key.Bucket)", "false"}),
 		omitLinkRule("lost-majority", linkKeepsDeleted, "lost_majority",
 			edit{"internal/link/member.go", "s.cfg.CheckLoss(req.Key.Bucket) == nil", "true"}),
+	}
+}
+
+func linkLineBugs() []plantedBug {
+	const turns, peer = "internal/link/turns.go", "internal/link/peer.go"
+	return []plantedBug{
+		omitLinkRule("one-sender", linkCatchesUp, "slow_line", edit{turns, "case !d.turns.isVouching(first):", "case true:"}),
+		omitLinkRule("vouch-version", linkDelivers, "only_copy", edit{turns, " && DigestRecord(o.Key, r) == o.Digest", ""}),
+		omitLinkRule("vouch-position", linkDelivers, "one_sender", edit{turns, "case stored <= delivered:", "case true:"}),
+		omitLinkRule("takeover", linkDelivers, "takeover", edit{turns, "!stalledAt.IsZero() && min(", "false && min("}),
+		omitLinkRule("release-stuck", linkDelivers, "one_sender", edit{turns, "s.failures >= maxScanFailures", "false"}),
+		omitLinkRule("slow-timeout", linkCatchesUp, "slow_value",
+			edit{peer, "l.readPace().findTransferLimit(size)", "findTransferTime(size, fastBytesPerSecond)"}),
+		omitLinkRule("stage-ahead", linkCatchesUp, "stale_tickets", edit{"internal/link/delivery.go", "d.staged[id] = true", ""}),
+		omitLinkRule("share-addresses", linkDelivers, "replaced_peer",
+			edit{peer, "link.Contact, _ = link.Contact.WithReported(reported)", ""}),
 	}
 }
 

@@ -42,6 +42,16 @@ func (m *Manager) ServeNotice(ctx context.Context, name string, id bucket.LinkID
 	return encodeJSON(reply), err
 }
 
+// findWorkingAddress returns the address that this node's sender uses. Others may belong to replaced nodes, and never respond.
+func (m *Manager) findWorkingAddress(id bucket.LinkID) string {
+	for _, s := range m.cfg.Cluster.LinkStatus() {
+		if bucket.LinkID(s.Link) == id {
+			return s.Address
+		}
+	}
+	return ""
+}
+
 // sendNotice waits up to timeout for each address, and twice as long in total.
 func (m *Manager) sendNotice(ctx context.Context, name string, l bucket.Link, n notice, timeout time.Duration) (r noticeReply, err error) {
 	token, ok := m.cfg.Secrets().Unseal(l.Contact.SealedToken)
@@ -51,7 +61,7 @@ func (m *Manager) sendNotice(ctx context.Context, name string, l bucket.Link, n 
 	ctx, cancel := context.WithTimeout(ctx, 2*timeout)
 	defer cancel()
 	call := link.Call{CA: l.Contact.CA, Token: token, Bucket: name, Method: link.MethodNotice, Body: encodeJSON(n)}
-	body, _, err := m.callAny(ctx, l.Contact.Addresses, call, timeout)
+	body, _, err := m.callAny(ctx, l.Contact.ListAddresses(m.findWorkingAddress(l.ID), 0), call, timeout)
 	if err == nil && (json.Unmarshal(body, &r) != nil || r.Link != l.ID) {
 		return noticeReply{}, newRefusal("the response does not come from a Starling node")
 	}

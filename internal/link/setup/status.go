@@ -138,8 +138,8 @@ func mayReachPeer(n LinkNodeStatus) bool {
 
 func describeLink(name string, l bucket.Link) LinkStatus {
 	s := LinkStatus{
-		Bucket: name, Peer: l.Peer, ID: l.ID.String(), PeerCluster: ring.ClusterID(l.PeerCluster).String(), Addresses: l.Contact.Addresses,
-		Types: l.Types,
+		Bucket: name, Peer: l.Peer, ID: l.ID.String(), PeerCluster: ring.ClusterID(l.PeerCluster).String(),
+		Addresses: l.Contact.ListAddresses("", 0), Types: l.Types,
 	}
 	switch l.State {
 	case bucket.LinkAdding:

@@ -94,6 +94,14 @@ func (x *Exchange) readChunks(limit int) ([]byte, error) {
 	return b, x.admitBody(len(b))
 }
 
+// ReadSlowBody is like [Exchange.ReadBody], but limits only the pauses in the body, and not its rate. It is for callers that
+// have shown a token, and would otherwise send the same body again.
+func (x *Exchange) ReadSlowBody(limit int) ([]byte, error) {
+	x.allowsSlowBody = true
+	defer func() { x.allowsSlowBody = false }()
+	return x.ReadBody(limit)
+}
+
 // readLimited reads from r until EOF or until it has maxBytes bytes. The argument first is the initial size
 // of the buffer, which counts against the memory budget. The client must send at least [Limits.MinRate] bytes
 // per second.
@@ -115,6 +123,9 @@ func (x *Exchange) readLimited(r io.Reader, first, maxBytes int) ([]byte, error)
 		}
 		if x.conn.in.Buffered() < cap(b)-len(b) {
 			now := time.Now()
+			if x.allowsSlowBody {
+				began = now
+			}
 			if err := x.conn.SetReadDeadline(now.Add(x.server.limits.findReadTimeout(len(b), now.Sub(began)))); err != nil {
 				return nil, errHangup
 			}

@@ -39,9 +39,10 @@ type Exchange struct {
 
 	// bodyConsumed is true once the body has been read completely, so that the next byte belongs to the next
 	// request.
-	bodyConsumed bool
-	largeHead    bool // the request's headers were large, so x.Header has grown its internal buffers
-	hungUp       bool // the client closed the connection
+	bodyConsumed   bool
+	allowsSlowBody bool // see ReadSlowBody
+	largeHead      bool // the request's headers were large, so x.Header has grown its internal buffers
+	hungUp         bool // the client closed the connection
 	// Attempted must be set by a handler before it starts a write. If the write then fails, the response says
 	// that it may have been applied (outcome "unknown" instead of "not_applied"), unless the error itself
 	// says otherwise.

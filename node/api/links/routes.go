@@ -37,7 +37,7 @@ func (r Receiver) serveCall(x *httpd.Exchange) error {
 	case x.ContentLength() > link.MaxRequestBytes:
 		return httpd.TooLarge(fmt.Sprintf("the body is larger than %d MiB: send several requests", link.MaxRequestBytes>>20))
 	}
-	body, err := x.ReadBody(link.MaxRequestBytes)
+	body, err := x.ReadSlowBody(link.MaxRequestBytes)
 	if err != nil {
 		return err
 	}
