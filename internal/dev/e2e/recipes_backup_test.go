@@ -34,7 +34,7 @@ var backupScenarios = map[string]scenario{
 	"Repair a damaged repository": func(r *rehearsal) {
 		r.start(1)
 		r.createBackup()
-		r.run("for pack in /backup/shop/packs/*; do dd if=/dev/zero of=$pack bs=64 count=1 conv=notrunc; done")
+		r.run("for pack in /backup/shop/packs/*; do printf %064d 0 | dd of=$pack conv=notrunc; done")
 		r.runRest()
 		r.createBackup()
 		r.loseCluster()
