@@ -74,17 +74,18 @@ func (l *slowLine) checkCatchUp(a *linkedCluster, limit time.Duration) {
 	}
 }
 
-func (r *linkRun) linkThreeToThree() (a, b *linkedCluster) {
-	a, b = r.addCluster(3, 3, 0), r.addCluster(3, 3, 0)
+// linkThreeToThree returns the first of two linked clusters.
+func (r *linkRun) linkThreeToThree() *linkedCluster {
+	a, b := r.addCluster(3, 3, 0), r.addCluster(3, 3, 0)
 	r.require(r.addLink(b, a))
 	r.checkConverged()
-	return a, b
+	return a
 }
 
 // playSlowLine writes at half the rate of the line, during and after an outage. Every fourth write goes to the same key.
 func playSlowLine(r *linkRun) {
 	const rate, pages = 50_000, 6
-	a, _ := r.linkThreeToThree()
+	a := r.linkThreeToThree()
 	writeFor := func(seconds int) {
 		for range seconds {
 			r.runOp(a, linkedOp{key: plan.DefaultKey(len(r.ops) * min(1, len(r.ops)%4)), pages: pages})
@@ -100,7 +101,7 @@ func playSlowLine(r *linkRun) {
 
 // playSlowValue sends a value that takes over a minute.
 func playSlowValue(r *linkRun) {
-	a, _ := r.linkThreeToThree()
+	a := r.linkThreeToThree()
 	line := r.throttleLine(a, 12_000)
 	r.runOp(a, linkedOp{pages: 200})
 	line.checkCatchUp(a, 90*time.Second)
