@@ -102,6 +102,11 @@ type Partial struct {
 	KeptAt int64 `json:"kept_at,omitempty"`
 }
 
+// HasUnread reports whether the backup could not read the records of some n, if there were any, in a partition that it has read.
+func (m *Manifest) HasUnread() bool {
+	return slices.ContainsFunc(m.Parts, func(p Part) bool { return p.UnreadN != 0 })
+}
+
 // FindOldest returns the time before which the backup has every write of a bucket, apart from its gaps. In a fold, that may be
 // later than Time, which unread records of any bucket hold back.
 func (m *Manifest) FindOldest(name string) time.Time {

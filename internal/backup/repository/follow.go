@@ -143,7 +143,7 @@ func (v *Repository) beginChain(ctx context.Context, o FollowOptions) (*backup.M
 	if err != nil {
 		return nil, err
 	}
-	p, found := h.FindPoint(EndOfTime)
+	p, found := h.findChainStart()
 	if !found || p.base.Chain == nil || p.base.Generation < generation || p.Ended.After(o.Now().Add(time.Second)) {
 		return o.CreateBackup(ctx, newChain(), false)
 	}

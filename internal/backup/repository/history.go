@@ -113,9 +113,10 @@ func (h History) listCandidates(at time.Time) (points []Point, _ Ranking) {
 		}
 		p.last = contender{Position: Position{Link: *cmp.Or(b.Chain, &backup.Link{File: b.File}), Oldest: p.Oldest, Ended: p.Ended}}
 		if n := len(p.segments); n > 0 {
-			p.last = contender{p.segments[n-1].locateEnd(), p.segments[n-1].stored}
+			p.last = contender{Position: p.segments[n-1].locateEnd(), stored: p.segments[n-1].stored}
 		} else if b.Chain == nil { // a fold is stored long after it ends
 			p.last.stored, p.last.Gaps = b.stored, slices.Concat(slices.Collect(maps.Values(b.Gaps()))...)
+			p.last.hasUnread = b.HasUnread()
 		}
 		points = append(points, p)
 		if tip, found := tips[nameRun(p.last.Link)]; !found || p.last.Link.Number > tip.Link.Number {

@@ -112,6 +112,8 @@ type contender struct {
 	Position
 
 	stored time.Time // when its last file was stored, by the store's clock; zero if that is unknown
+	// hasUnread marks a backup that could not read the records of some n, whether or not it knew of any.
+	hasUnread bool
 }
 
 // nameRun returns a name that all points of a run share.
@@ -146,6 +148,8 @@ func (c contender) outranks(o contender) bool {
 		return false
 	case o.isIncompleteBackup() && c.isSegment() && c.Ended.After(o.Oldest):
 		return true
+	case o.hasUnread && c.isSegment() && c.Ended.After(o.Ended) && c.Ended.Sub(c.Oldest) > lateAfter:
+		return true // only the follower has seen the keys with a request's own n, so the backup has taken itself for complete
 	case c.stored.IsZero(), c.isIncompleteBackup():
 		return false
 	}

@@ -64,6 +64,7 @@ type Route struct {
 	manifest    string
 	stored      time.Time
 	isUndoPoint bool
+	hasUnread   bool
 	examined    Position // how far CountGaps has read
 }
 
@@ -138,6 +139,7 @@ func (t *Tail) loadRoute(ctx context.Context, file string, stored time.Time) (*R
 		base := locateBackup(file, m)
 		t.routes[file] = &Route{
 			Base: base, Tip: base, HasTokens: len(m.Access) > 0, manifest: file, stored: stored, isUndoPoint: m.IsUndoPoint, examined: base,
+			hasUnread: m.HasUnread(),
 		}
 		t.noteEnd(base)
 	}
@@ -196,7 +198,7 @@ func (t *Tail) rankRoutes(ctx context.Context, routes []*Route) error {
 	for _, r := range routes {
 		tips[nameRun(r.Tip.Link)] = contender{Position: r.Tip}
 		if r.Tip.Link.Chain == "" {
-			tips[r.manifest] = contender{r.Tip, r.stored}
+			tips[r.manifest] = contender{r.Tip, r.stored, r.hasUnread}
 		}
 	}
 	for _, run := range slices.Sorted(maps.Keys(tips)) {

@@ -28,6 +28,24 @@ type partContents struct {
 	failedAt time.Time
 }
 
+// findChainStart returns the point from which a new chain should start. That is the latest one, unless it is a backup whose unread
+// records are older than those of an earlier chain. A standby would not leave that chain for such a backup, and so would stop.
+func (h History) findChainStart() (Point, bool) {
+	latest, found := h.FindPoint(EndOfTime)
+	if !found || latest.base.Chain != nil {
+		return latest, found
+	}
+	h.Backups = slices.DeleteFunc(slices.Clone(h.Backups), func(b ListEntry) bool { return b.Err == nil && b.Chain == nil })
+	p, found := h.FindPoint(EndOfTime)
+	isOlder := func(part backup.Part) bool {
+		return part.Gap != "" && part.UnreadN != 0 && part.KeptAt < p.Oldest.UnixMilli()
+	}
+	if found && p.base.Cluster == latest.base.Cluster && slices.ContainsFunc(latest.base.Parts, isOlder) {
+		return p, true
+	}
+	return latest, true
+}
+
 // noteRecord remembers the bucket and the replication factor of a record.
 func (f *follower) noteRecord(key kv.Key, n int) {
 	c := &f.contents[backup.Space(len(f.parts)).Partition(key)]

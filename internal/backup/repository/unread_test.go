@@ -203,6 +203,38 @@ func TestChainKeepsGapOfItsBackup(t *testing.T) {
 	})
 }
 
+// A nightly backup builds on the last fold, so it lacks the unread records that only the follower has stored.
+func TestBackupInOutageHidesNoUnreadRecord(t *testing.T) {
+	for name, buckets := range map[string][]json.RawMessage{"before a restart": smallBucket, "own n": nil} {
+		t.Run(name, func(t *testing.T) {
+			runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
+				var hidden map[kv.Key]kv.Record
+				f.withLock(func() { f.touched = nil; f.putWithN(cacheKey(1), 1, "only in a segment") })
+				f.awaitPoint()
+				f.withLock(func() { hidden = f.failReplicas(1, buckets) })
+				if time.Sleep(time.Minute); buckets != nil {
+					_ = f.stop()
+					time.Sleep(time.Minute)
+				}
+				nightly := f.creation()
+				nightly.Time = time.Now()
+				if _, err := f.repo.Create(t.Context(), f.cluster, nightly); err != nil {
+					t.Fatal(err)
+				}
+				if time.Sleep(time.Second); buckets != nil {
+					f.startFollower()
+				}
+				f.writeKeys(0, 100, "after the backup")
+				f.checkLatest(hidden)
+				routes, err := f.repo.NewTail(new(atomic.Uint64)).FindRoutes(t.Context(), repository.Position{})
+				if err != nil || !routes[0].Tip.Ended.After(nightly.Time.Add(time.Second)) {
+					t.Errorf("a standby would use %+v: %v", routes[0].Tip, err)
+				}
+			})
+		})
+	}
+}
+
 // failingHalfway loses a replica during the first read.
 type failingHalfway struct {
 	*cluster

@@ -61,6 +61,9 @@ func TestSmallBucketStopsNoOther(t *testing.T) {
 	target := startBackupCluster(t, node.RepairOptions{})
 	c.run("bucket", "set", "locks", "--n=1", "--home")
 	c.run("bucket", "set", "orders", "--home")
+	c.await("new keys have only one replica", func() bool {
+		return !slices.ContainsFunc(c.nodes, func(n *node.Node) bool { e, _ := n.Buckets().Get("locks"); return e.IsMigrating() })
+	})
 	const keys = 30
 	putAll := func(prefix, value string) {
 		for i := range keys {
