@@ -35,7 +35,7 @@ func TestAssessPartition(t *testing.T) {
 				reports[name] = &schema.RepairState{Copies: &c.copies}
 			}
 		}
-		var buckets []json.RawMessage
+		buckets := make([]json.RawMessage, 0, len(c.factors))
 		for _, n := range c.factors[1:] {
 			buckets = append(buckets, fmt.Appendf(nil, `{"bucket":"b%d","n":%[1]d}`, n))
 		}

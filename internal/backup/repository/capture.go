@@ -62,7 +62,8 @@ func (f *follower) captureBatch(ctx context.Context, partitions []int, began tim
 	for i := range summaries {
 		found[summaries[i].Partition] = &summaries[i]
 	}
-	var direct, partial []*delta
+	var partial []*delta
+	direct := make([]*delta, 0, len(partitions))
 	for _, p := range partitions {
 		d := &delta{PartChange: backup.PartChange{Partition: p}, summary: found[p], began: began}
 		switch {

@@ -110,7 +110,7 @@ func (f *follower) loadMissing(ctx context.Context, deltas []*delta) {
 // finishUpdate gives a delta explicit removals in place of replaced leaves, which would also remove the unread records.
 func (c *capture) finishUpdate(ctx context.Context, d *delta) error {
 	if d.update == nil || d.err != nil {
-		return nil
+		return nil //nolint:nilerr // the delta carries its own error, and the others of its capture continue
 	}
 	whole := d.Replaced
 	d.Replaced, d.update.source = nil, d.summary.Tree

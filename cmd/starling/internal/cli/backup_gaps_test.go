@@ -57,7 +57,7 @@ func TestBackupReportsGaps(t *testing.T) {
 
 func TestSmallBucketStopsNoOther(t *testing.T) {
 	t.Parallel()
-	c := startBackupNodes(t, 3, node.RepairOptions{}, func(c *node.Config) { c.Partitions = 16 })
+	c := startBackupNodes(t, 3, node.RepairOptions{OldWrites: time.Second}, func(c *node.Config) { c.Partitions = 16 })
 	target := startBackupCluster(t, node.RepairOptions{})
 	c.run("bucket", "set", "locks", "--n=1", "--home")
 	c.run("bucket", "set", "orders", "--home")

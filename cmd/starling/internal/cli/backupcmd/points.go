@@ -66,8 +66,15 @@ func (f backupIDFlag) openPoint(ctx context.Context, env *base.Env, v *repositor
 	}
 	base.Printf(env.Stderr, "restore point %s has every write before %s\n", formatRestorable(p.Ended), p.Oldest.UTC().Format(time.RFC3339))
 	warnOfClocks(env, history)
+	return f.openChecked(ctx, env, v, p, func(p repository.Point) error { return history.CheckPoint(p, at) })
+}
+
+// openChecked opens a restore point, unless check refuses it and --allow-older is not set.
+func (f backupIDFlag) openChecked(
+	ctx context.Context, env *base.Env, v *repository.Repository, p repository.Point, check func(repository.Point) error,
+) (m *backup.Manifest, err error) {
 	const remedy = "%w: choose another time from starling backup list, or add --allow-older"
-	problem := history.CheckPoint(p, at)
+	problem := check(p)
 	if problem != nil && !f.AllowOlder && (f.findBucket == nil || repository.IsLost(problem)) {
 		return nil, fmt.Errorf(remedy, problem)
 	}
@@ -81,7 +88,7 @@ func (f backupIDFlag) openPoint(ctx context.Context, env *base.Env, v *repositor
 	if name := f.findBucket(m); m.FindOldest(name).After(m.Time) {
 		p.Oldest = m.ReadAt
 		base.Printf(env.Stderr, "in bucket %s, it has every write before %s\n", name, p.Oldest.UTC().Format(time.RFC3339))
-		problem = history.CheckPoint(p, at)
+		problem = check(p)
 	}
 	if problem != nil && !f.AllowOlder {
 		return nil, fmt.Errorf(remedy, problem)
