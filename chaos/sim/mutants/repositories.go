@@ -10,7 +10,7 @@ func repositoryBugs() []plantedBug {
 		}
 	}
 	return []plantedBug{
-		plant("continues a chain after a repair", whole, "TestRepairLasts", "pass.go", "generation > f.generation", "generation > f.generation+9"),
+		plant("continues a chain after a repair", whole, "TestRepairLasts", "pass.go", "generation != f.generation", "generation > f.generation+9"),
 		plant("builds on an earlier generation", whole, "TestBackupSkipsFoldOfEarlierGeneration", "create.go",
 			"if last.Generation < b.Generation {", "if false {"),
 		plant("reuses a missing pack", whole, "TestNothingBuildsOnLostFiles", "generation.go", "l != nil && (!found", "false && (!found"),

@@ -47,8 +47,12 @@ func (s *Client) CreateBackup(
 func (s *Client) Follow(ctx context.Context, v *repository.Repository, o repository.FollowOptions, withTokens bool) error {
 	points := make(chan repository.PointReport, 1)
 	var reporter sync.WaitGroup
-	reporter.Go(func() { s.reportPoints(ctx, points) })
+	// The search for members outlasts ctx. Otherwise a follower that is stopped just after a node has returned would never read that
+	// node again, and so could store no last point.
+	searching, stopSearching := context.WithCancel(context.WithoutCancel(ctx))
+	reporter.Go(func() { s.reportPoints(searching, points) })
 	defer reporter.Wait()
+	defer stopSearching()
 	defer close(points)
 	if o.Now == nil {
 		o.Now = time.Now
@@ -59,7 +63,8 @@ func (s *Client) Follow(ctx context.Context, v *repository.Repository, o reposit
 	defer stopTracking()
 	reporter.Go(func() { s.trackClock(tracking, c) })
 	onPoint := o.OnPoint
-	o.Source, o.Cluster, o.Now = changeSource{Client: s, withTokens: withTokens}, s.ID(), c.Now
+	o.Source = &stoppingSource{changeSource: changeSource{Client: s, withTokens: withTokens}, stop: ctx.Done()}
+	o.Cluster, o.Now = s.ID(), c.Now
 	o.OnPoint = func(p repository.PointReport) {
 		onPoint(p)
 		select {
@@ -68,6 +73,33 @@ func (s *Client) Follow(ctx context.Context, v *repository.Repository, o reposit
 		}
 	}
 	return v.Follow(ctx, o)
+}
+
+// stoppingSource looks for members that have returned before it reads a follower's last point. Otherwise a planned switch could
+// lose a write:
+//
+//  1. A node returns, and stores a key that a request has written with n=1.
+//  2. The follower is stopped before it has noticed the node. It reads the next replica, which cannot know of the key.
+//  3. The point counts as complete, and is promoted.
+type stoppingSource struct {
+	changeSource
+
+	stop     <-chan struct{}
+	noteStop sync.Once
+	seen     int // the generation of the cluster state when the stop was noticed
+}
+
+// TrySnapshot implements the ChangeSource interface of package repository.
+func (s *stoppingSource) TrySnapshot(ctx context.Context, partitions []int) ([]backup.Summary, func(), error) {
+	select {
+	case <-s.stop:
+		s.noteStop.Do(func() { s.seen, _ = s.failureState() })
+		if s.hasUnreachable() {
+			_ = s.refreshCluster(ctx, s.seen) // the snapshots report a lasting failure
+		}
+	default:
+	}
+	return s.changeSource.TrySnapshot(ctx, partitions)
 }
 
 // reportPoints notifies the members of each restore point. While points are incomplete, it also looks for members that have

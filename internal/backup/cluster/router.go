@@ -241,6 +241,12 @@ func (s *router) isUnreachable(name string) bool {
 	return !s.unreachable[name].IsZero() || !member
 }
 
+func (s *router) hasUnreachable() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.unreachable) > 0
+}
+
 // mayBeRestarting reports whether the named member stopped responding only a moment ago.
 func (s *router) mayBeRestarting(name string) bool {
 	s.mu.Lock()

@@ -22,8 +22,8 @@ import (
 // generationFile holds the repository's generation as a decimal number. Without the file, the generation is 0.
 const generationFile = "generation"
 
-// errRetired means that a chain belongs to an earlier generation than its repository.
-var errRetired = errors.New("a full backup was taken, or damage was found")
+// errRetired means that a chain belongs to another generation than its repository.
+var errRetired = errors.New("a full backup was taken, damage was found, or the repository was emptied")
 
 func (v *Repository) loadGeneration(ctx context.Context) (uint64, error) {
 	text, err := v.Get(ctx, generationFile)

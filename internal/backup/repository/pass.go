@@ -127,7 +127,7 @@ func (f *follower) runPass(ctx context.Context, interval time.Duration) error {
 	}
 	// If the generation cannot be read, the point is stored anyway, because it is probably whole.
 	generation, unknown := f.repo.loadGeneration(ctx)
-	if generation > f.generation {
+	if unknown == nil && generation != f.generation { // a lower one means that the repository was emptied
 		return errRetired
 	}
 	if err := f.sealSegment(began, interval, catalog); err != nil {

@@ -81,8 +81,14 @@ func (h History) keepUndoPoints(kept map[string]bool, now time.Time) {
 }
 
 // selectNeededChains returns the chains that reach into the window from start, or that may still grow.
+//
+// A chain counts as idle only by comparison with a later backup or point. Otherwise a prune on a machine with a fast clock, right
+// after a scheduled backup, would remove the backup of a running follower, and all its further points would be lost.
 func (h History) selectNeededChains(start, now time.Time) map[string]bool {
 	needed := make(map[string]bool)
+	if latest, found := h.FindPoint(EndOfTime); found && latest.Ended.Before(now) {
+		now = latest.Ended
+	}
 	for _, b := range h.Backups {
 		if b.Err == nil && b.Chain != nil {
 			ended := newPoint(b, h.chains[b.Chain.Chain]).Ended
