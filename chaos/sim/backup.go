@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"slices"
@@ -9,65 +10,70 @@ import (
 
 	"github.com/starling-kv/starling/chaos/sim/check"
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
 )
 
-// takePartitionBackup backs up the partition of key k. Like the backup command, it reads from the partition's
-// first replica that is up. It then checks that the backup contains the key's acknowledged writes: see
-// checkBackup.
-func (w *world) takePartitionBackup(k int) {
-	up := slices.DeleteFunc(w.members(), func(m *machine) bool { return m.process == nil || !m.process.IsAdmitted() || !m.isInSync() })
+// backUpKey reads the record of key k with the production code of the backup command, and checks that it contains the key's
+// acknowledged writes: see checkBackup. It does nothing if the command would have to start again.
+func (w *world) backUpKey(k int) {
 	var due []*check.Operation
 	w.history.ForEachWrite(k, func(r *check.Operation) {
 		if r.Outcome == check.OK {
 			due = append(due, r)
 		}
 	})
-	key, processes := w.key(k), make([]*process, len(up))
-	for i, m := range up {
-		processes[i] = m.process
-	}
-	partition := uint16(w.view.Newest().Partition(key.Hash()))
+	key, name := w.key(k), fmt.Sprintf("backup of k%d at %d", k, w.sched.Now())
 	w.requests.Go(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
+		ctx, cancel := context.WithTimeout(w.lifetime, healTimeout)
 		defer cancel()
-		for i, p := range processes {
-			snapshots, err := p.Backups().Summarize(ctx, []uint16{partition})
-			if err != nil || slices.ContainsFunc(snapshots[0].Preceding, func(name string) bool {
-				return slices.ContainsFunc(up, func(m *machine) bool { return m.name == name })
-			}) {
-				// Like the backup command, read only from the first live replica in the preference list. Skip
-				// this node if it is not that replica, or if it fails.
-				continue
+		r, unreachable, err := readBackupRecord(ctx, &adminNetwork{w: w, name: name}, key)
+		w.sched.Post(name, func(uint64) {
+			w.sched.Tracef("%s: %v, away %v, succeeded: %v", name, r, unreachable, err == nil)
+			if err == nil {
+				w.checkBackup(due, r, unreachable)
 			}
-			unreachable := slices.Concat(snapshots[0].Unreachable, snapshots[0].Preceding)
-			r, err := p.Store().Get(kv.Slot{Partition: partition, Key: key})
-			name := fmt.Sprintf("back up k%d at %s", k, up[i].name)
-			w.sched.Post(name, func(uint64) {
-				w.sched.Tracef("%s: %v, away %v, %v", name, r, unreachable, err)
-				if err == nil {
-					w.checkBackup(up[i], due, r, unreachable)
-				}
-			})
-			return
-		}
+		})
 	})
+}
+
+// readBackupRecord returns a key's record in a new snapshot, and the nodes that the snapshot has missed.
+func readBackupRecord(ctx context.Context, network cluster.Network, key kv.Key) (r kv.Record, unreachable []string, err error) {
+	source, err := cluster.Connect(ctx, network)
+	if err != nil {
+		return r, nil, err
+	}
+	summaries, release, err := source.Snapshot(ctx, []int{source.PartitionOf(key)})
+	if err != nil {
+		return r, nil, err
+	}
+	defer release()
+	want := backup.Want{Partition: summaries[0].Partition, Snapshot: summaries[0].Snapshot, Leaves: []uint8{key.Leaf()}}
+	err = source.Read(ctx, []backup.Want{want}, func(sent backup.Record) error {
+		parsed, err := backup.NewReader(bytes.NewReader(sent.Raw)).Next()
+		if sent.Key == key {
+			r = parsed.Record
+		}
+		return err
+	})
+	return r, summaries[0].Unreachable, err
 }
 
 // checkBackup checks that the backed-up record r contains the given acknowledged writes. A write may be
 // missing only if every node that acknowledged it was unreachable during the backup. A fallback node also
 // counts as unreachable if the replica that it stood in for was unreachable.
-func (w *world) checkBackup(m *machine, due []*check.Operation, r kv.Record, unreachable []string) {
+func (w *world) checkBackup(due []*check.Operation, r kv.Record, unreachable []string) {
 	for _, write := range due {
 		excused := !slices.ContainsFunc(write.Acked, func(node string) bool {
 			return !slices.Contains(unreachable, node) && !slices.Contains(unreachable, write.Fallbacks[node])
 		})
 		if !excused && !w.history.MayBeLost(write) && !w.history.MayHaveVanished(write) && !w.containsWrite(write, r) {
-			w.violatef("backup", "the backup from %s lists only %v as unreachable, but lacks #%d, which %v acknowledged",
-				m.name, unreachable, write.ID, write.Acked)
+			w.violatef("backup", "the backup lists only %v as unreachable, but lacks #%d, which %v acknowledged",
+				unreachable, write.ID, write.Acked)
 		}
 	}
 }

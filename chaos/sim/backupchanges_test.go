@@ -5,9 +5,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"io"
-	"maps"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -18,6 +15,8 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
@@ -26,117 +25,123 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// restorePoint is a continuous backup's copy of the run's partition, and what its last pass transferred.
+// restorePoint is the latest point of a production follower, which pauses after each pass.
 type restorePoint struct {
 	records map[kv.Key]backup.Record
 	tree    merkle.Tree
-	source  *machine
+	passCounts
+
+	store   *objectStore
+	hidden  *machine // the follower cannot reach this node
+	resume  chan struct{}
+	reports []repository.PointReport // since the follower was last resumed
+}
+
+// passCounts describes what the nodes have sent for a restore point.
+type passCounts struct {
+	source *machine      // the last node that has sent records
+	readAt time.Duration // when the last snapshot arrived
+	took   time.Duration
 
 	received, removals, wholeLeaves, pages int
 }
 
-// advancePoint makes the calls of one pass of a continuous backup, beginning at m. If they succeed, it updates the point and checks
-// it against the snapshot's tree. auditBackups later checks it against the clients' histories.
-func (r *linearRun) advancePoint(p *restorePoint, m *machine) error {
-	b := &linearBackup{begin: r.sched.Now()}
-	summary, source, err := r.requestSnapshot(m, admin.Backups.SnapshotOrRedirect)
-	if err == nil && summary.Home != "" {
-		source.Release(summary.Snapshot)
-		m = r.machines[slices.IndexFunc(r.machines, func(m *machine) bool { return m.name == summary.Home })]
-		summary, source, err = r.requestSnapshot(m, admin.Backups.Snapshot)
+func (c *passCounts) noteResponse(m *machine, path string, body []byte) {
+	switch path {
+	case "/backup/look":
+		c.readAt = m.w.sched.Now()
+		return
+	case "/backup/changes":
+		page, _ := backup.DecodeChangePage(body) // the follower reports a malformed response
+		c.pages, body = c.pages+1, page.Records
+		for _, whole := range page.Whole {
+			c.wholeLeaves += len(whole.Leaves)
+		}
+	case "/backup/records":
+	default:
+		return
 	}
-	if err != nil {
+	c.source = m
+	_ = backup.NewReader(bytes.NewReader(body)).VisitSent(func(r backup.Record) error {
+		if c.received++; r.Digest == 0 {
+			c.removals++
+		}
+		return nil
+	})
+}
+
+func (r *linearRun) startPausingFollower(p *restorePoint) {
+	p.store, p.resume = newObjectStore(r.plan.Seed), make(chan struct{}, 1)
+	network := &adminNetwork{w: r.world, name: "follower", onResponse: p.noteResponse, isHidden: func(m *machine) bool { return m == p.hidden }}
+	options := repository.FollowOptions{
+		Every: 100 * time.Millisecond, OnBackup: func(*backup.Manifest) {}, OnError: func(error) {},
+		CreateBackup: func(ctx context.Context, chain *backup.Link, full bool) (*backup.Manifest, error) {
+			return backUp(ctx, network, p.store, time.Now, chain, full)
+		},
+		OnPoint: func(report repository.PointReport) {
+			r.sched.Post("restore point", func(uint64) { p.reports = append(p.reports, report) })
+			select {
+			case <-p.resume:
+			case <-r.lifetime.Done():
+			}
+		},
+	}
+	r.requests.Go(func() {
+		for deadline.Sleep(r.lifetime, time.Millisecond) == nil { // a follower exits if a fault prevents its first backup
+			_ = follow(r.lifetime, network, p.store, options)
+			_ = deadline.Sleep(r.lifetime, time.Second)
+		}
+	})
+}
+
+// awaitPoint resumes the follower, which cannot reach the node hidden, until it stores a complete point. auditBackups later checks
+// that point against the clients' histories.
+func (r *linearRun) awaitPoint(p *restorePoint, hidden *machine) error {
+	b, began := &linearBackup{begin: r.sched.Now()}, time.Now()
+	if p.passCounts, p.hidden = (passCounts{}), hidden; p.store == nil {
+		r.startPausingFollower(p)
+	}
+	if !r.waitUntil(10*time.Second+100*r.plan.RoundTrip, func() bool {
+		if len(p.reports) == 0 {
+			return false
+		}
+		if report := p.reports[0]; report.Oldest.After(began) && len(report.Gaps) == 0 {
+			return true
+		}
+		p.reports = nil
+		r.scheduleAfter(time.Millisecond, "resume the follower", func() { p.resume <- struct{}{} })
+		return false
+	}) {
+		return errors.New("the follower stores no complete point")
+	}
+	b.end, p.took = p.readAt, r.sched.Now()-b.begin
+	var records recordSet
+	if err := r.runRequest("read the point", func(ctx context.Context) error {
+		v := p.store.openRepository("reader")
+		point, err := findPoint(ctx, v, repository.EndOfTime)
+		if err == nil {
+			_, records, err = readPoint(ctx, v, point)
+		}
+		return err
+	}); err != nil {
+		r.violatef("backup", "the restore point cannot be read: %v", err)
 		return err
 	}
-	defer source.Release(summary.Snapshot)
-	if summary.Unsettled {
-		return errUnsettled
+	p.records, p.tree = records, merkle.Tree{}
+	for _, key := range records.listKeys() {
+		p.tree.Apply(merkle.Added(merkle.ID{}, key.Leaf(), records[key].Digest))
+		b.records = append(b.records, admin.BackupRecord{Key: key, Record: records[key].Record, Blobs: records[key].Blobs})
 	}
-	b.end = r.sched.Now()
-	r.wait(r.between(0, 20*time.Millisecond)) // later writes must not reach the point
-	next := restorePoint{records: make(map[kv.Key]backup.Record), source: m}
-	maps.Copy(next.records, p.records)
-	want := backup.NewChangeWant(&p.tree, &summary)
-	if err := r.runRequest("changes", func(ctx context.Context) error { return next.fetchChanges(ctx, source, want) }); err != nil {
-		return err
-	}
-	for _, key := range slices.SortedFunc(maps.Keys(next.records), kv.Key.Compare) {
-		record := next.records[key]
-		next.tree.Apply(merkle.Added(merkle.ID{}, key.Leaf(), record.Digest))
-		b.records = append(b.records, admin.BackupRecord{Key: key, Record: record.Record, Blobs: record.Blobs})
-	}
-	if next.tree != summary.Tree {
-		r.violatef("backup", "the changes from %s do not lead to its snapshot in the leaves %v", m.name, next.tree.Diff(&summary.Tree))
-	}
-	if *p = next; len(r.objects) > 0 {
+	if len(r.objects) > 0 {
 		r.backups = append(r.backups, b)
 	}
 	return nil
 }
 
-func (r *linearRun) requestSnapshot(
-	m *machine, take func(admin.Backups, context.Context, []uint16) ([]backup.Summary, error),
-) (summary backup.Summary, source admin.Backups, err error) {
-	p := m.process
-	if p == nil || !p.IsAdmitted() {
-		return summary, nil, errors.New("the node is down")
-	}
-	err = r.runRequest("snapshot", func(ctx context.Context) error {
-		summaries, err := take(p.Backups(), ctx, []uint16{r.partition})
-		if err == nil {
-			summary = summaries[0]
-		}
-		return err
-	})
-	if m.process != p {
-		err = errors.New("the node was killed")
-	}
-	return summary, p.Backups(), err
-}
-
-func (p *restorePoint) fetchChanges(ctx context.Context, source admin.Backups, want backup.ChangeWant) error {
-	for rest := []backup.ChangeWant{want}; len(rest) > 0; p.pages++ {
-		page, err := source.ReadChanges(ctx, rest)
-		if err != nil {
-			return err
-		}
-		page, err = backup.DecodeChangePage(page.Append(nil))
-		rest, err = page.Rest, errors.Join(err, p.applyRecords(page.Records))
-		for _, whole := range page.Whole {
-			p.wholeLeaves += len(whole.Leaves)
-			maps.DeleteFunc(p.records, func(key kv.Key, _ backup.Record) bool { return slices.Contains(whole.Leaves, key.Leaf()) })
-			err = errors.Join(err, source.Read(ctx, whole, p.applyRecords))
-		}
-		if err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func (p *restorePoint) applyRecords(sent []byte) error {
-	for in := backup.NewReader(bytes.NewReader(sent)); ; p.received++ {
-		framed, err := in.NextSent()
-		switch {
-		case errors.Is(err, io.EOF):
-			return nil
-		case err != nil:
-			return err
-		case framed.Digest == 0:
-			delete(p.records, framed.Key)
-			p.removals++
-		default:
-			if p.records[framed.Key], err = backup.NewReader(bytes.NewReader(framed.Raw)).Next(); err != nil {
-				return err
-			}
-		}
-	}
-}
-
-func (r *linearRun) mustAdvance(t *testing.T, p *restorePoint, m *machine) {
+func (r *linearRun) mustAdvance(t *testing.T, p *restorePoint) {
 	t.Helper()
-	if err := r.advancePoint(p, m); err != nil {
-		t.Errorf("no restore point at %s: %v", m.name, err)
+	if err := r.awaitPoint(p, nil); err != nil {
+		t.Errorf("no restore point: %v", err)
 	}
 }
 
@@ -172,12 +177,12 @@ func TestRestorePointsUnderFaults(t *testing.T) {
 				r.preferZoneOf(r.owners[1])
 			}
 			r.mustCall(t, r.owners[0], wholeDB, "HSET", "doomed", "a", "1", "b", "2")
-			follow := func(faults int, period time.Duration) {
+			runPhase := func(faults int, period time.Duration) {
 				r.repairOdds = 8
 				r.scheduleFaults(faults, period)
 				r.startClients(3, 10, period, r.objects...)
 				for range 4 {
-					if r.advancePoint(p, pickOne(r.rng, r.owners[0], pickOne(r.rng, r.owners[:3]...))) == nil {
+					if r.awaitPoint(p, pickOne(r.rng, nil, nil, r.owners[0])) == nil {
 						points, removals, wholeLeaves = points+1, removals+p.removals, wholeLeaves+p.wholeLeaves
 					}
 					r.wait(r.between(0, period/3))
@@ -185,13 +190,13 @@ func TestRestorePointsUnderFaults(t *testing.T) {
 				r.waitForClients()
 				r.endFaults()
 			}
-			follow(r.rng.IntN(5), r.between(30*time.Millisecond, 2*time.Second))
+			runPhase(r.rng.IntN(5), r.between(30*time.Millisecond, 2*time.Second))
 			r.wait(5 * time.Second)
 			r.mustCall(t, r.owners[0], wholeDB, "DEL", "doomed")
 			r.wait(plan.IDMemory + 5*time.Second)
-			follow(r.rng.IntN(3), r.between(30*time.Millisecond, 300*time.Millisecond))
+			runPhase(r.rng.IntN(3), r.between(30*time.Millisecond, 300*time.Millisecond))
 			r.wait(5 * time.Second)
-			r.mustAdvance(t, p, r.owners[0])
+			r.mustAdvance(t, p)
 		})
 	}
 	if t.Logf("%d points, %d removals, %d whole leaves", points, removals, wholeLeaves); removals == 0 || wholeLeaves == 0 {
@@ -214,13 +219,13 @@ func TestRestorePointsReadOnlyChanges(t *testing.T) {
 	playWithPoints(t, 0, LinearConfig{}, func(t *testing.T, r *linearRun, p *restorePoint) {
 		t.Helper()
 		r.setFields(t, 0, 300, "old")
-		r.mustAdvance(t, p, r.owners[0])
+		r.mustAdvance(t, p)
 		for i := range 5 {
 			r.setFields(t, 10*i, 10*i+10, strings.Repeat("x", 100_000))
 		}
 		r.startFault(plan.Kill, r.owners[0], nil, time.Hour)
 		r.wait(time.Second)
-		r.mustAdvance(t, p, r.owners[1])
+		r.mustAdvance(t, p)
 		if p.pages != 2 || p.received > 53 || p.wholeLeaves > 0 {
 			t.Errorf("50 changed fields took %d pages, %d records and %d whole leaves", p.pages, p.received, p.wholeLeaves)
 		}
@@ -244,13 +249,13 @@ func TestRestorePointsFetchMissedWrite(t *testing.T) {
 	playWithPoints(t, 0, LinearConfig{}, func(t *testing.T, r *linearRun, p *restorePoint) {
 		t.Helper()
 		first, key := r.owners[0], r.findKey(switchedDB, "missed")
-		r.mustAdvance(t, p, first)
+		r.mustAdvance(t, p)
 		r.putPlain(t, first, key, 3, 3)
 		r.replaceRecord(t, r.owners[1], key, func(old kv.Record) kv.Record { // a real write would leave a hint, which is as fast as the pass
 			next, _ := old.Put(old.Live[0].Value, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
 			return next
 		})
-		if r.mustAdvance(t, p, first); p.records[key].Digest != r.recordDigestsOf(r.owners[1])[key] {
+		if r.mustAdvance(t, p); p.records[key].Digest != r.recordDigestsOf(r.owners[1])[key] {
 			t.Error("the point lacks the second replica's write")
 		}
 	})
@@ -277,7 +282,7 @@ func TestRestorePointsSkipOutdatedLeaf(t *testing.T) {
 		t.Helper()
 		first, key := r.owners[0], kv.Key{Bucket: r.databases[wholeDB], Name: "large"}
 		r.setFields(t, 0, 300, "old")
-		r.mustAdvance(t, p, first)
+		r.mustAdvance(t, p)
 		ahead := kv.Key{Bucket: "b"}
 		for i := 0; ahead.Leaf() != key.Leaf() || r.view.Partition(ahead.Hash()) != r.view.Partition(key.Hash()); i++ {
 			ahead.Name = strconv.Itoa(i)
@@ -287,7 +292,7 @@ func TestRestorePointsSkipOutdatedLeaf(t *testing.T) {
 			return first.process.Store().Stats().EntriesRead + r.owners[1].process.Store().Stats().EntriesRead
 		}
 		before := countReads()
-		if r.mustAdvance(t, p, first); countReads()-before > 30 || p.received != 1 {
+		if r.mustAdvance(t, p); countReads()-before > 30 || p.received != 1 {
 			t.Errorf("the pass read %d entries to send %d records", countReads()-before, p.received)
 		}
 	})
@@ -299,10 +304,10 @@ func TestRestorePointsFetchRemovedRecord(t *testing.T) {
 		t.Helper()
 		first, key := r.owners[0], r.findKey(switchedDB, "removed")
 		r.setFields(t, 0, 1, "keeps the partition from being empty")
-		r.mustAdvance(t, p, first)
+		r.mustAdvance(t, p)
 		r.putPlain(t, first, key, 3, 3)
 		r.replaceRecord(t, first, key, func(kv.Record) kv.Record { return kv.Record{} })
-		if r.mustAdvance(t, p, first); p.records[key].Record.Absent() {
+		if r.mustAdvance(t, p); p.records[key].Record.Absent() {
 			t.Error("the point lacks an acknowledged write")
 		}
 	})
@@ -321,12 +326,12 @@ func TestRestorePointsKeepHomeZone(t *testing.T) {
 			}
 		}
 		write()
+		r.mustAdvance(t, p) // the chain begins with a backup
 		for range 3 {
-			began := r.sched.Now()
-			r.mustAdvance(t, p, first)
+			r.mustAdvance(t, p)
 			// Each of the two merges takes at most eight round trips, and the disks add a little.
-			if took := r.sched.Now() - began; p.source != home || took > 20*r.plan.RoundTrip {
-				t.Errorf("the pass took %v; read at the home: %v", took, p.source == home)
+			if p.source != home || p.took > 20*r.plan.RoundTrip {
+				t.Errorf("the pass took %v; read at the home: %v", p.took, p.source == home)
 			}
 		}
 		if terms := first.process.Coordinator().Stats().Homes; terms > 0 {
@@ -334,9 +339,7 @@ func TestRestorePointsKeepHomeZone(t *testing.T) {
 		}
 		key := r.findKey(switchedDB, "single")
 		r.putPlain(t, first, key, 1, 1)
-		if r.advancePoint(p, first) != nil { // the home may need another pass to move
-			r.mustAdvance(t, p, first)
-		}
+		r.mustAdvance(t, p)
 		if done = true; p.records[key].Record.Absent() {
 			t.Error("the point lacks a write with n=1")
 		}
@@ -349,11 +352,15 @@ func TestRestorePointsKeepHomeZone(t *testing.T) {
 func TestSnapshotEndsWithItsLease(t *testing.T) {
 	playStepScene(t, 1, func(s stepScene) {
 		const lease = 3 * time.Second
-		summary, source, err := s.requestSnapshot(s.owners[0], admin.Backups.Snapshot)
-		if err != nil {
+		source := s.owners[0].process.Backups()
+		var summaries []backup.Summary
+		if err := s.runRequest("snapshot", func(ctx context.Context) (err error) {
+			summaries, err = source.Snapshot(ctx, []uint16{s.partition})
+			return err
+		}); err != nil {
 			s.t.Fatal(err)
 		}
-		want := backup.Want{Partition: summary.Partition, Snapshot: summary.Snapshot, Leaves: []uint8{0}}
+		want := backup.Want{Partition: summaries[0].Partition, Snapshot: summaries[0].Snapshot, Leaves: []uint8{0}}
 		source.SetLease(want.Snapshot, lease)
 		for _, idle := range []time.Duration{2 * time.Second, 2 * time.Second, 4 * time.Second} {
 			s.wait(idle)

@@ -56,7 +56,7 @@ func (w *world) injectFault(f plan.Fault) (heal func()) {
 		w.changeN(f)
 		return nil
 	case plan.Backup:
-		w.takePartitionBackup(f.Key - 1)
+		w.backUpKey(f.Key - 1)
 		return nil
 	case plan.EnableHomes:
 		w.enableHomes(f)

@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/storage"
@@ -71,10 +72,13 @@ type machine struct {
 // process is one run of a node, from a start to the next crash.
 type process struct {
 	*core.Core
-	endpoint *virtual.Endpoint
-	tokens   *vclock.Keyring
-	attempts map[*attempt]bool // client requests in progress at this process
-	redis    *redisPort        // nil unless the world has Redis clients
+	endpoint  *virtual.Endpoint
+	tokens    *vclock.Keyring
+	attempts  map[*attempt]bool // client requests in progress at this process
+	redis     *redisPort        // nil unless the world has Redis clients
+	admin     *httpd.Server     // nil until a command calls the admin port
+	idleConns []adminConn
+	defaultN  int
 }
 
 // isDaysAhead reports whether the node has synchronized its clock with a median that is days ahead. That takes wrong clocks on
@@ -163,7 +167,7 @@ func (m *machine) start() error {
 		return err
 	}
 	m.newDirectory = false
-	p := &process{Core: c, attempts: make(map[*attempt]bool), redis: redis}
+	p := &process{Core: c, attempts: make(map[*attempt]bool), redis: redis, defaultN: options.Defaults.N}
 	if err := c.Views().Learn(m.w.view); err != nil {
 		return fmt.Errorf("%w, then %w", err, c.Close())
 	}

@@ -71,7 +71,7 @@ func (r *linearRun) recordStates(t *testing.T) (states []recordedState) {
 		r.scheduleFaults(r.rng.IntN(3), 100*time.Millisecond)
 		r.startClients(3, 6, 100*time.Millisecond, r.objects...)
 		for range 3 {
-			if r.advancePoint(p, r.owners[0]) == nil {
+			if r.awaitPoint(p, nil) == nil {
 				// Each state has a key of its own, which the next one lacks as if its tombstone had been collected.
 				key := r.findKey(switchedDB, fmt.Sprint("state", len(states)))
 				state := recordedState{records: p.records, tree: p.tree, span: r.backups[len(r.backups)-1]}

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"io"
 	"slices"
@@ -41,6 +42,10 @@ type world struct {
 	wrapHandler func(*core.Core, transport.Handler) transport.Handler
 	// configure, if set, changes the settings with which a node starts.
 	configure func(*machine, *core.World, *core.Options)
+
+	// lifetime ends when the world stops. It limits the commands that call admin ports.
+	lifetime    context.Context //nolint:containedctx // see above
+	endLifetime context.CancelFunc
 
 	violations []check.Violation
 	invariants *invariant.Recorder
@@ -109,6 +114,7 @@ func newWorld(p plan.Plan) *world { return newWorldOn(virtual.NewScheduler(), p)
 // newWorldOn returns a cluster that may share its scheduler with others.
 func newWorldOn(g *virtual.Scheduler, p plan.Plan) *world {
 	w := &world{plan: p, sched: g, net: virtual.NewNetwork(g, p.Seed), history: check.NewHistory(p, g.Now), dotLog: newDotLog()}
+	w.lifetime, w.endLifetime = context.WithCancel(context.Background())
 	w.invariants = invariant.StartRecording()
 	w.view, w.net.Distance = p.InitialView(), p.Distance
 	for i := range p.LastMachine() + 1 {
@@ -232,6 +238,7 @@ func (w *world) stop() {
 			m.replaced.crash(loseNothing, true)
 		}
 	}
+	w.endLifetime()
 	synctest.Wait()
 	w.closing.Wait()
 	w.requests.Wait()

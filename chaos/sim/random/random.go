@@ -56,6 +56,7 @@ const (
 	SaltLinks
 	SaltDevices
 	SaltContended
+	SaltDisasters
 )
 
 // Mix hashes its arguments to 64 bits by chaining SplitMix64 (Steele et al., 2014).
