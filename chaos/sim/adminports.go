@@ -129,6 +129,9 @@ func (n *adminNetwork) send(ctx context.Context, method, target string, content 
 	if err != nil {
 		return adminResponse{err: err}
 	}
+	if err := cmp.Or(ctx.Err(), n.w.lifetime.Err()); err != nil { // the goroutines of a command that is ending race with each other
+		return noResponse(err)
+	}
 	name, result := fmt.Sprint(n.name, " ", method, " ", snapshotID.ReplaceAllString(target, "")), make(chan adminResponse, 1)
 	n.w.sched.Post(name, func(id uint64) {
 		latency := 100*time.Microsecond + time.Duration(random.Mix(n.w.plan.Seed, id)%uint64(2*time.Millisecond))

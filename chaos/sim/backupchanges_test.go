@@ -145,11 +145,16 @@ func (r *linearRun) mustAdvance(t *testing.T, p *restorePoint) {
 	}
 }
 
-func playWithPoints(t *testing.T, seed uint64, cfg LinearConfig, play func(*testing.T, *linearRun, *restorePoint)) {
+func playWithPoints(
+	t *testing.T, seed uint64, cfg LinearConfig, play func(*testing.T, *linearRun, *restorePoint), setUp ...func(*linearRun),
+) {
 	t.Helper()
 	trials.SkipUnlessSlow(t)
 	synctest.Test(t, func(t *testing.T) {
 		r := newLinearRun(seed, cfg, 3+int(seed%2))
+		for _, change := range setUp {
+			change(r)
+		}
 		r.start()
 		r.putBucket(wholeDB, true)
 		play(t, r, new(restorePoint))
@@ -282,6 +287,7 @@ func TestRestorePointsSkipOutdatedLeaf(t *testing.T) {
 		t.Helper()
 		first, key := r.owners[0], kv.Key{Bucket: r.databases[wholeDB], Name: "large"}
 		r.setFields(t, 0, 300, "old")
+		r.wait(20 * time.Second) // until the work after the start and the bucket's creation is done
 		r.mustAdvance(t, p)
 		ahead := kv.Key{Bucket: "b"}
 		for i := 0; ahead.Leaf() != key.Leaf() || r.view.Partition(ahead.Hash()) != r.view.Partition(key.Hash()); i++ {
@@ -295,7 +301,7 @@ func TestRestorePointsSkipOutdatedLeaf(t *testing.T) {
 		if r.mustAdvance(t, p); countReads()-before > 30 || p.received != 1 {
 			t.Errorf("the pass read %d entries to send %d records", countReads()-before, p.received)
 		}
-	})
+	}, func(r *linearRun) { r.plan.Repairs.ReapEvery, r.plan.Repairs.Exchange = time.Hour, time.Hour }) // their reads would count too
 }
 
 // The other replicas have a hash that the first one once had, but they are not behind it.

@@ -53,6 +53,15 @@ func TestDisasters(t *testing.T) {
 	}
 }
 
+// TestDisasterRegressions reruns seeds that have exposed a bug. Package mutants plants each of those bugs again, and so reveals
+// when a change to the simulation makes a seed draw another history.
+func TestDisasterRegressions(t *testing.T) {
+	trials.SkipUnlessSlow(t)
+	for _, seed := range []uint64{1, 9, 15, 19, 31, 79, 145} {
+		t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) { runDisaster(t, seed) })
+	}
+}
+
 func TestDisastersRepeat(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	for i := range cmp.Or(*seedsFlag, runCount(2, 20)) {
@@ -157,7 +166,14 @@ func (r *disasterRun) drawToolClock() (now func() time.Time, wrongBy time.Durati
 
 func (r *disasterRun) failf(checker, format string, args ...any) {
 	r.t.Helper()
-	r.t.Fatalf("%s: %s\n%s", checker, fmt.Sprintf(format, args...), r.formatTimeline(nil, nil))
+	r.t.Fatalf("%s: %s\n%s", checker, fmt.Sprintf(format, args...), r.formatEvents())
+}
+
+func (r *disasterRun) formatEvents() (text string) {
+	for _, e := range r.timeline {
+		text += fmt.Sprintf("%9.4f %s\n", e.at.Seconds(), e.text)
+	}
+	return text
 }
 
 func (r *disasterRun) stopAll() {
@@ -205,7 +221,7 @@ func (r *disasterRun) runCommand(command func(ctx context.Context, name string) 
 	return err
 }
 
-// changeOutage restarts the nodes that are down, and may kill others. A minority is down at any time, except in a cluster of four.
+// changeOutage restarts the nodes that are down, and may kill others. At most half are down at any time.
 func (r *disasterRun) changeOutage() {
 	wasHealthy := r.allInSync()
 	r.endOutage()

@@ -69,8 +69,8 @@ func (r *linearRun) recordStates(t *testing.T) (states []recordedState) {
 	r.mustCall(t, r.owners[0], wholeDB, "DEL", "doomed")
 	for p := new(restorePoint); len(states) < 6; r.endFaults() {
 		r.scheduleFaults(r.rng.IntN(3), 100*time.Millisecond)
-		r.startClients(3, 6, 100*time.Millisecond, r.objects...)
 		for range 3 {
+			r.startClients(3, 4, 10*time.Millisecond, r.objects...) // so that snapshots are taken in the middle of atomic changes
 			if r.awaitPoint(p, nil) == nil {
 				// Each state has a key of its own, which the next one lacks as if its tombstone had been collected.
 				key := r.findKey(switchedDB, fmt.Sprint("state", len(states)))

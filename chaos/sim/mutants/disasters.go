@@ -1,0 +1,34 @@
+package main
+
+// disasterBugs lists bugs in backups and standbys that random histories have found, each with the seed that catches it.
+func disasterBugs() []plantedBug {
+	const repository, cluster, standby = "internal/backup/repository/", "internal/backup/cluster/", "node/standby/"
+	const whole, newest = "after a repair, all later points are whole", "the latest restore point is the newest one"
+	plant := func(name, breaks, seed string, first edit, others ...edit) plantedBug {
+		return plantedBug{
+			name: "in a disaster, " + name, breaks: breaks, pkg: "./chaos/sim", test: "TestDisasterRegressions/" + seed,
+			file: first.file, old: first.old, new: first.new, and: others,
+		}
+	}
+	return []plantedBug{
+		plant("a follower ignores a full backup", whole, "1", edit{repository + "pass.go", "generation != f.generation", "generation > 99"}),
+		plant("a backup builds on a missing pack", whole, "19", edit{repository + "generation.go", "l != nil && (!found", "false && (!found"}),
+		plant("one bucket's gap stops the others", "a gap affects only the records that were not read", "1",
+			edit{repository + "capture.go", "d.summary.Unread.HasAllBuckets()", "d.summary.Unread.HasAnyBucket()"}),
+		plant("an incomplete backup hides later points", newest, "31",
+			edit{repository + "order.go", "o.isIncompleteBackup() && c.isSegment()", "false && c.isSegment()"}),
+		plant("the commands' clocks date the points", newest, "9",
+			edit{cluster + "clock.go", "if len(offsets) < needed {", "if len(offsets) < needed || true {"},
+			edit{repository + "order.go", "return lead > storeTolerance &&", "return false &&"}),
+		plant("a standby needs its repository to agree on a point", "a promoted cluster serves all keys of its point", "1",
+			edit{standby + "follow.go", "m.findUndoEntry(to) >= 0", "false"},
+			edit{standby + "choice.go", "return slices.ContainsFunc(r.Runs,", "return false && slices.ContainsFunc(r.Runs,"}),
+		plant("a stopping follower misses a node that has returned", "a planned switch loses no write", "15",
+			edit{cluster + "create.go", "s.reportPoints(searching, points)", "_ = searching; s.reportPoints(ctx, points)"},
+			edit{cluster + "create.go", "if s.hasUnreachable() {", "if false {"}),
+		plant("the last point skips a node that has returned", "a planned switch loses no write", "79",
+			edit{cluster + "create.go", "if s.hasUnreachable() {", "if false {"}),
+		plant("a follower continues in an emptied repository", whole, "145",
+			edit{repository + "pass.go", "generation != f.generation", "generation > f.generation"}),
+	}
+}
