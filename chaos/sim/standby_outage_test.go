@@ -197,18 +197,21 @@ func TestStandbyUndoesUnfinishedStep(t *testing.T) {
 // One node stops, and the others go on for some time. Another node is down during the promotion, or a bucket has n=1, or neither.
 func TestStandbyGoesBackOnlyForAReason(t *testing.T) {
 	for name, c := range map[string]struct {
-		lag                            time.Duration
-		isOneDown, hasSmallN, goesBack bool
+		lag                 time.Duration
+		smallN              int // the n with which the key of a bucket with n=1 was written; -1 if that bucket is empty
+		isOneDown, goesBack bool
 	}{
 		"to spare a node the quarantine": {goesBack: true},
 		"not far for that":               {lag: 3 * time.Minute},
 		"for a quorum":                   {lag: 3 * time.Minute, isOneDown: true, goesBack: true},
-		"for an only replica":            {lag: 3 * time.Minute, hasSmallN: true, goesBack: true},
+		"for an only replica":            {lag: 3 * time.Minute, smallN: 1, goesBack: true},
+		"for the only one that is read":  {lag: 3 * time.Minute, smallN: 3, goesBack: true},
+		"not for an empty bucket":        {lag: 3 * time.Minute, smallN: -1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			playStandbyScene(t, func(r *standbyRun, behind *machine, stopFollower func()) {
-				if c.hasSmallN {
-					r.addBucketWithOneReplica()
+				if c.smallN != 0 {
+					r.addBucketWithOneReplica(c.smallN)
 				}
 				r.startAllNodes()
 				want, survivors := r.primary.state, r.machines
@@ -233,9 +236,32 @@ func TestStandbyGoesBackOnlyForAReason(t *testing.T) {
 	}
 }
 
-func (r *standbyRun) addBucketWithOneReplica() {
+// addBucketWithOneReplica adds a bucket with n=1. If n is positive, the bucket has a key that was written with that n.
+// Its name sorts last, so that changeKeys does not delete the key.
+func (r *standbyRun) addBucketWithOneReplica(n int) {
 	r.changePrimary(func(p *replayedPrimary) {
-		p.catalog.Buckets = append(p.catalog.Buckets, []byte(`{"bucket":"one","n":1}`))
+		p.catalog.Buckets = append(p.catalog.Buckets, []byte(`{"bucket":"unreplicated","n":1}`))
+	})
+	if n > 0 {
+		key := r.findInPartition(func(name string) kv.Key { return kv.Key{Bucket: "unreplicated", Name: name} })
+		record := foreignRecord(key, false).Record
+		record.NMax, record.Live[0].Value.N = uint8(n), uint8(n)
+		r.showState(r.primary.state.addRecord(key, record), 4*time.Second)
+	}
+}
+
+// A node is down, but no key depends on it.
+func TestStandbyIgnoresEmptyBucket(t *testing.T) {
+	playStandbyScene(t, func(r *standbyRun, down *machine, stopFollower func()) {
+		r.addBucketWithOneReplica(-1)
+		r.startAllNodes()
+		stopFollower()
+		r.loseRepository(without(r.machines, down)...)
+		r.expectPromotion(r.owners[1], true, r.primary.state)
+		r.wait(20 * time.Second)
+		if problem := r.describeUnserved(r.owners[1]); problem != "" {
+			t.Errorf("the status reports: %s", problem)
+		}
 	})
 }
 
@@ -261,7 +287,7 @@ func TestStandbyReportsUnservedData(t *testing.T) {
 	for _, hasSmallN := range []bool{false, true} {
 		playStandbyScene(t, func(r *standbyRun, down *machine, stopFollower func()) {
 			if hasSmallN {
-				r.addBucketWithOneReplica()
+				r.addBucketWithOneReplica(1)
 			}
 			r.startAllNodes()
 			stopFollower()

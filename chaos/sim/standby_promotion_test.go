@@ -237,7 +237,7 @@ func TestStandbyPromotesAtNodeWithoutPoint(t *testing.T) {
 
 func TestStandbyNeedsOnlyReplicaOfBucket(t *testing.T) {
 	playStandbyScene(t, func(r *standbyRun, m *machine, stopFollower func()) {
-		r.addBucketWithOneReplica()
+		r.addBucketWithOneReplica(1)
 		r.startAllNodes()
 		stopFollower()
 		r.crashNode(m)

@@ -140,6 +140,7 @@ func (all reports) chooseForcedPoint(pr promotion, points []*Point) *Point {
 	if kept >= 0 && points[kept].Compare(pr.own.Point.Position) >= 0 {
 		points = points[kept:]
 	}
+	pr.factors = all.selectFactors(pr.view, pr.factors, pr.defaultN, points[0])
 	var best, latest *Point // latest is the first point with the fewest unserved partitions
 	var fewestUnserved, mostNodes int
 	for _, p := range points {
@@ -183,8 +184,8 @@ func (all reports) describeUnserved(v ring.View, factors []int) string {
 			})
 		})
 		if unserved > 0 {
-			return fmt.Sprintf("keys with n=%d have no read quorum in %d of %d partitions: start or remove the nodes that are down, "+
-				"and wait until all have caught up", n, unserved, v.Partitions())
+			return fmt.Sprintf("keys with n=%d have no read quorum in %d of %d partitions: start the nodes that are down, and wait until "+
+				"all have caught up. Remove a node only if its disk is lost, because that loses the keys that have no other replica", n, unserved, v.Partitions())
 		}
 		if !all.coversPartitions(v, n, func(r report) bool { return r.Vote.HasData }) {
 			return fmt.Sprintf("keys with n=%d may be missing, because none of their replicas could load the restore point: "+

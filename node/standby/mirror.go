@@ -14,10 +14,12 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/keys"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -229,4 +231,26 @@ func (c comparedStore) SkipRecord(ctx context.Context, p int, e backup.Entry) (b
 // ScanLeaf implements [repository.Copy].
 func (c comparedStore) ScanLeaf(ctx context.Context, p int, leaf uint8, fn func(kv.Key, uint64) error) error {
 	return scanLeaf(ctx, c.mirror.core.Store(), leafID{uint16(p), leaf}, fn)
+}
+
+var errHasRecord = errors.New("the bucket has a record")
+
+// hasOnlyFullN reports whether all records of this node's partitions have at least defaultN replicas, and are read from as many.
+// The store must hold a point. A record with a small n is either in a bucket with such an n, or missing from a later replica.
+func (m *mirror) hasOnlyFullN(buckets bucket.Table, defaultN int) bool {
+	for p, part := range m.parts {
+		if part.IsSubset && m.view.Owns(m.core.ID(), ring.Partition(p), defaultN) {
+			return false
+		}
+	}
+	for name, e := range buckets.All() {
+		if slices.Min(append(e.Factors.All(), e.NOrDefault(defaultN))) >= defaultN {
+			continue
+		}
+		from, to := keys.IndexRange(name, "", "")
+		if m.core.Store().ScanAddresses(from, to, func(keys.Address) error { return errHasRecord }) != nil {
+			return false
+		}
+	}
+	return true
 }

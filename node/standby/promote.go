@@ -68,7 +68,8 @@ func (s *Standby) tryPromote(ctx context.Context, isForced bool) (*Point, error)
 		isForced: isForced, isRepositoryUsable: isResponsive && reference.Status.Problem == "",
 	})
 	if err == nil && !isForced {
-		err = cmp.Or(checkNewest(st.activity.Ranking, p), all.checkLosses(view, st.findSmallestN(), p, st.hadTokens))
+		smallestN := all.selectFactors(view, st.factors, s.defaultN(), p)[0]
+		err = cmp.Or(checkNewest(st.activity.Ranking, p), all.checkLosses(view, smallestN, p, st.hadTokens))
 	}
 	if err = cmp.Or(all.checkSettings(reference.Primary), err); err != nil {
 		return nil, err
@@ -232,8 +233,9 @@ func (s *Standby) finishPromotion(ctx context.Context, p *Point) error {
 	if err != nil {
 		return err
 	}
+	hasOnlyFullN := hasData && s.loader.mirror.hasOnlyFullN(c.Buckets(), s.defaultN())
 	return s.storeVote(ctx, func(v vote) vote {
-		v.Repository, v.HasData = s.cfg.Repository.String(), hasData
+		v.Repository, v.HasData, v.HasOnlyFullN = s.cfg.Repository.String(), hasData, hasOnlyFullN
 		return v
 	})
 }

@@ -96,7 +96,9 @@ type state struct {
 	isCatchingUp bool                // whether the last step of that pass has left a backlog
 	activity     repository.Activity // as of the last search that a promotion has requested
 	hadTokens    bool
+	buckets      bucket.Table
 	factors      []int // see listFactors
+	hasOnlyFullN bool  // see [mirror.hasOnlyFullN]
 
 	problem, settingsProblem, diskProblem error
 
@@ -283,15 +285,16 @@ func (s *Standby) publishCatalog() {
 	}
 	s.updateState(func(st *state) {
 		st.access, st.primary, st.settingsProblem, st.factors = tokens, catalog.Settings, problem, listFactors(buckets, s.defaultN())
+		st.buckets = buckets
 	})
 }
 
 func (s *Standby) publishPoint() {
 	m := s.loader.mirror
-	runs := m.listRuns()
+	runs, hasOnlyFullN := m.listRuns(), m.isExact && m.hasOnlyFullN(s.readState().buckets, s.defaultN())
 	s.updateState(func(st *state) {
 		old := st.point
-		if st.isBusy, st.runs = false, runs; !m.isExact {
+		if st.isBusy, st.runs, st.hasOnlyFullN = false, runs, hasOnlyFullN; !m.isExact {
 			st.point = nil
 			return
 		}

@@ -100,6 +100,7 @@ func (s *Standby) buildReport() report {
 	return report{
 		Status: n, Vote: st.vote, IsBusy: st.isBusy, Settings: s.cfg.Settings, Primary: st.primary, Runs: st.runs, SyncedN: s.listUnsynced(),
 		IsSearching: st.searchesDone < s.searchesWanted.Load(), Progress: s.progress.Load(),
+		HasOnlyFullN: st.hasOnlyFullN,
 	}
 }
 
@@ -128,7 +129,8 @@ func (s *Standby) Status(ctx context.Context) Status {
 	if s.loader != nil {
 		out.Repository, out.IsStandby = s.cfg.Repository.String(), true
 	} else if c := s.cfg.Core; s.checkLayout() == nil { // after a rebalancing, the votes no longer show where the data is
-		out.Unserved = all.describeUnserved(c.Views().Current(), listFactors(c.Buckets(), s.defaultN()))
+		view := c.Views().Current()
+		out.Unserved = all.describeUnserved(view, all.selectFactors(view, listFactors(c.Buckets(), s.defaultN()), s.defaultN(), nil))
 	}
 	for _, r := range all {
 		out.Nodes = append(out.Nodes, r.Status)

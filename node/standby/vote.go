@@ -33,6 +33,8 @@ type vote struct {
 	// Repository is set once the node has ended its time as a standby. HasData says whether it then held Point.
 	Repository string `json:"repository,omitempty"`
 	HasData    bool   `json:"has_data,omitempty"`
+	// HasOnlyFullN is the result of [mirror.hasOnlyFullN] for Point, if HasData is set.
+	HasOnlyFullN bool `json:"only_full_n,omitempty"`
 }
 
 func (v vote) isFinished() bool { return v.Repository != "" }
@@ -67,6 +69,8 @@ type report struct {
 	// SyncedN has the partitions in which a promoted node is catching up, each with the largest n for which reads count the node.
 	// It is nil for release 0.6.
 	SyncedN map[int]int `json:"synced_n"`
+	// HasOnlyFullN is the result of [mirror.hasOnlyFullN] for the point in the node's status.
+	HasOnlyFullN bool `json:"only_full_n,omitempty"`
 
 	id kv.NodeID
 }
@@ -147,6 +151,20 @@ func (all reports) countPartitions(v ring.View, n int, matches func(partition in
 // coversPartitions reports whether a matching node is among the first n replicas of every partition.
 func (all reports) coversPartitions(v ring.View, n int, matches func(report) bool) bool {
 	return all.countPartitions(v, n, func(_ int, replicas reports) bool { return replicas.count(matches) == 0 }) == 0
+}
+
+// selectFactors returns the factors that have data at the point p. It drops those below defaultN if the nodes that have reached p prove
+// that no record has such an n. Otherwise an empty bucket with n=1 would make every node indispensable, and the others would give up
+// their later writes for it. After the promotion, p is nil.
+func (all reports) selectFactors(v ring.View, factors []int, defaultN int, p *Point) []int {
+	isWitness := func(r report) bool {
+		held := r.Status.Point
+		return r.Vote.HasOnlyFullN || (r.HasOnlyFullN && p != nil && held != nil && held.Compare(p.Position) >= 0)
+	}
+	if all.coversPartitions(v, defaultN, isWitness) {
+		return factors[slices.Index(factors, defaultN):]
+	}
+	return factors
 }
 
 // isUndecided reports whether no promotion can have been decided, whatever the unreachable members have accepted.
