@@ -133,7 +133,7 @@ func (n *adminNetwork) send(ctx context.Context, method, target string, content 
 		return noResponse(err)
 	}
 	name, result := fmt.Sprint(n.name, " ", method, " ", snapshotID.ReplaceAllString(target, "")), make(chan adminResponse, 1)
-	n.w.sched.Post(name, func(id uint64) {
+	n.w.sched.Post(name, func(id uint64) { //nolint:contextcheck // a request outlives the call that sent it
 		latency := 100*time.Microsecond + time.Duration(random.Mix(n.w.plan.Seed, id)%uint64(2*time.Millisecond))
 		n.w.sched.Schedule(n.w.sched.Now()+latency, name, func() { n.deliver(name, request, latency, result) })
 	})
@@ -275,7 +275,7 @@ func (r nodeReports) Cluster() schema.Cluster {
 	}
 	slices.SortFunc(out.Nodes, func(a, b schema.Node) int { return strings.Compare(a.Name, b.Name) })
 	for partition := range newest.Partitions() {
-		var names []string
+		names := make([]string, 0, newest.Width())
 		for _, id := range newest.Owners(ring.Partition(partition)) {
 			names = append(names, r.p.NodeName(id))
 		}

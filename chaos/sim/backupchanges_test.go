@@ -27,9 +27,10 @@ import (
 
 // restorePoint is the latest point of a production follower, which pauses after each pass.
 type restorePoint struct {
+	passCounts
+
 	records map[kv.Key]backup.Record
 	tree    merkle.Tree
-	passCounts
 
 	store   *objectStore
 	hidden  *machine // the follower cannot reach this node
@@ -72,7 +73,8 @@ func (c *passCounts) noteResponse(m *machine, path string, body []byte) {
 
 func (r *linearRun) startPausingFollower(p *restorePoint) {
 	p.store, p.resume = newObjectStore(r.plan.Seed), make(chan struct{}, 1)
-	network := &adminNetwork{w: r.world, name: "follower", onResponse: p.noteResponse, isHidden: func(m *machine) bool { return m == p.hidden }}
+	isHidden := func(m *machine) bool { return m == p.hidden }
+	network := &adminNetwork{w: r.world, name: "follower", onResponse: p.noteResponse, isHidden: isHidden}
 	options := repository.FollowOptions{
 		Every: 100 * time.Millisecond, OnBackup: func(*backup.Manifest) {}, OnError: func(error) {},
 		CreateBackup: func(ctx context.Context, chain *backup.Link, full bool) (*backup.Manifest, error) {

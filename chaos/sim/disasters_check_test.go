@@ -23,7 +23,7 @@ type pointHistory struct {
 	keys   []*writtenKey
 	points []*storedPoint // in the order in which they were stored
 
-	wasDamaged bool
+	damagedAt time.Duration // zero before any damage
 	// trustedFrom is when the last damage was repaired. Every point that begins later must be intact.
 	trustedFrom time.Duration
 	prunedAt    time.Duration
@@ -55,7 +55,7 @@ type storedPoint struct {
 	unreachable   map[string]int
 	// allReadAt is when an earlier point of the chain began that read every replica. What this point cannot read is at least as new.
 	allReadAt    time.Duration
-	mustBeIntact bool
+	mustBeIntact bool // although it began before the last damage was repaired
 }
 
 // startWrites starts writes of random keys at random times within the period.
@@ -239,7 +239,7 @@ func (r *disasterRun) checkPoint(p *storedPoint) {
 	err := r.runCommand(func(ctx context.Context, name string) error {
 		return r.restorePoint(ctx, name, p, func(*backup.Manifest) repository.Target { return target })
 	})
-	switch isTrusted := p.mustBeIntact || p.began >= r.trustedFrom; {
+	switch isTrusted := (p.mustBeIntact && p.began >= r.damagedAt) || p.began >= r.trustedFrom; {
 	case err == nil:
 		r.checkRecords("exact", p.name, target.records, func(k *writtenKey) time.Duration { return r.findDueTime(p, k) }, p.stored)
 	case isTrusted && p.stored > r.prunedAt:

@@ -4,9 +4,11 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"os"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 	"testing/cryptotest"
 	"testing/synctest"
@@ -65,7 +67,8 @@ func TestDisasterRegressions(t *testing.T) {
 func TestDisastersRepeat(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	for i := range cmp.Or(*seedsFlag, runCount(2, 20)) {
-		if seed := *fromFlag + i; runDisaster(t, seed).trace != runDisaster(t, seed).trace {
+		seed := *fromFlag + i
+		if first := runDisaster(t, seed); first.trace != runDisaster(t, seed).trace {
 			t.Errorf("seed %d has two different traces", seed)
 		}
 	}
@@ -155,7 +158,12 @@ func (r *disasterRun) drawClockError() time.Duration {
 	if !r.hasWrongClocks {
 		return 0
 	}
-	return pickOne[time.Duration](r.rng, 1, 1, -1) * pickOne(r.rng, r.between(5*time.Second, 30*time.Second), 2*time.Minute, time.Hour)
+	isSlow := r.rng.IntN(3) == 2
+	size := pickOne(r.rng, r.between(5*time.Second, 30*time.Second), 2*time.Minute, time.Hour)
+	if isSlow {
+		return -size
+	}
+	return size
 }
 
 // drawToolClock returns the clock of the machine on which a command runs.
@@ -169,11 +177,12 @@ func (r *disasterRun) failf(checker, format string, args ...any) {
 	r.t.Fatalf("%s: %s\n%s", checker, fmt.Sprintf(format, args...), r.formatEvents())
 }
 
-func (r *disasterRun) formatEvents() (text string) {
+func (r *disasterRun) formatEvents() string {
+	var text strings.Builder
 	for _, e := range r.timeline {
-		text += fmt.Sprintf("%9.4f %s\n", e.at.Seconds(), e.text)
+		fmt.Fprintf(&text, "%9.4f %s\n", e.at.Seconds(), e.text)
 	}
-	return text
+	return text.String()
 }
 
 func (r *disasterRun) stopAll() {
@@ -283,7 +292,7 @@ func (r *disasterRun) pruneRepository() {
 		return err
 	})
 	r.logEventf("prune %+v, with a clock that is wrong by %v, removes %v: %v", retention, wrongBy, removed.Backups, err)
-	if err != nil && !r.wasDamaged {
+	if err != nil && r.damagedAt == 0 {
 		r.failf("availability", "prune failed: %v", err)
 	}
 	r.prunedAt = r.sched.Now()
@@ -385,7 +394,7 @@ func (r *disasterRun) damageRepository() {
 		}
 	}
 	r.logEventf("DAMAGE to %d files in %q, missing: %v", len(files), dir, isMissing)
-	r.wasDamaged, r.trustedFrom = true, healTimeout*1000
+	r.damagedAt, r.trustedFrom = r.sched.Now(), math.MaxInt64
 	if r.counts["damage"]++; dir == "packs/" && isMissing && r.oneIn(2) {
 		r.createBackup(false) // a listing shows the loss, so the backup must be whole without any repair
 		p := r.points[r.findLastBackup()]

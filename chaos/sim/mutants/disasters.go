@@ -1,6 +1,6 @@
 package main
 
-// disasterBugs lists bugs in backups and standbys that random histories have found, each with the seed that catches it.
+// disasterBugs lists bugs in backups and standbys that random histories have found, each with the seed or test that catches it.
 func disasterBugs() []plantedBug {
 	const repository, cluster, standby = "internal/backup/repository/", "internal/backup/cluster/", "node/standby/"
 	const whole, newest = "after a repair, all later points are whole", "the latest restore point is the newest one"
@@ -30,5 +30,11 @@ func disasterBugs() []plantedBug {
 			edit{cluster + "create.go", "if s.hasUnreachable() {", "if false {"}),
 		plant("a follower continues in an emptied repository", whole, "145",
 			edit{repository + "pass.go", "generation != f.generation", "generation > f.generation"}),
+		{
+			name: "in a disaster, a prune trusts its fast clock", breaks: "a running follower keeps its backup",
+			pkg: "./internal/backup/repository", test: "TestPruneWithFastClockKeepsRunningChain", file: repository + "retention.go",
+			old: "found && latest.Ended.Before(now)",
+			new: "false && found",
+		},
 	}
 }

@@ -20,7 +20,7 @@ type testNetwork struct {
 	fetchState func(known schema.Cluster) (schema.Cluster, error) // if nil, no node reports the state
 }
 
-func (s *Client) testNetwork() *testNetwork { return s.network.(*testNetwork) } //nolint:forcetypeassert // newTestCluster sets it
+func (s *Client) testNetwork() *testNetwork { return s.network.(*testNetwork) } //nolint:forcetypeassert,errcheck // newTestCluster sets it
 
 func (n *testNetwork) FetchState(_ context.Context, known schema.Cluster) (schema.Cluster, error) {
 	if n.fetchState == nil {

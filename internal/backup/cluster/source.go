@@ -52,7 +52,8 @@ type partitionReplica struct {
 
 const (
 	partitionsPerRequest = 64 // maximum number of partitions in one request
-	RequestTimeout       = 3 * time.Minute
+	// RequestTimeout limits a request that reads or writes records.
+	RequestTimeout = 3 * time.Minute
 	// maxFailedReads is how often a replica may fail to send a partition although it responds to other requests.
 	// After that the backup uses the next replica in the preference list, which may lack some records.
 	maxFailedReads = 4

@@ -198,3 +198,16 @@ func TestHasPointAfter(t *testing.T) {
 		}
 	})
 }
+
+func TestPruneWithFastClockKeepsRunningChain(t *testing.T) {
+	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
+		f.awaitPoint()
+		time.Sleep(time.Second)
+		f.createNow(withClock(0))
+		_, err := f.repo.Prune(t.Context(), repository.Retention{Keep: 1}, time.Now().Add(time.Hour))
+		f.mustSucceed(err)
+		f.writeKeys(50, 150, "later")
+		f.awaitPoint()
+		f.checkNewest()
+	})
+}
