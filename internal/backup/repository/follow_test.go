@@ -417,3 +417,9 @@ func TestFoldAndPruneWhileFollowing(t *testing.T) {
 		f.checkMoments(f.awaitPoint())
 	})
 }
+
+// advanceTime lets virtual time pass. It panics outside a synctest bubble.
+func advanceTime(d time.Duration) {
+	time.Sleep(d)
+	synctest.Wait()
+}

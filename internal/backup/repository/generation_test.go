@@ -62,7 +62,7 @@ func TestRepairLasts(t *testing.T) {
 				runFollowed(t, 5*time.Second, func(_ *testing.T, f *followed) {
 					f.zeroPack()
 					repair(f)
-					time.Sleep(time.Second)
+					advanceTime(time.Second)
 					f.writeKeys(100, 120, "after the repair")
 					handleFollower(f)
 					f.checkMoments(f.awaitPoint())
@@ -135,7 +135,7 @@ func TestFollowerOutlastsFailedRepair(t *testing.T) {
 		f.zeroPack()
 		f.withLock(func() { f.fail = errors.New("the cluster is down") })
 		f.mustSucceed(f.repo.NoteDamage(t.Context(), f.loadHistory().Backups[0].Manifest))
-		time.Sleep(time.Minute)
+		advanceTime(time.Minute)
 		f.withLock(func() { f.fail = nil })
 		f.checkMoments(f.awaitPoint())
 	})

@@ -88,7 +88,7 @@ func TestBackupAfterOneFromTheFutureIsLatest(t *testing.T) {
 	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 		f.mustSucceed(f.stop())
 		f.createNow(withClock(time.Hour))
-		time.Sleep(time.Minute)
+		advanceTime(time.Minute)
 		f.writeKeys(0, 10, "later")
 		want := f.createNow(incrementally)
 		if got, err := f.repo.Choose(t.Context(), ""); err != nil || got.ID != want.ID {
@@ -126,7 +126,7 @@ func TestWritersKeepOrderWhenClusterClockSteps(t *testing.T) {
 func TestSlowBackupIsReported(t *testing.T) {
 	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 		f.mustSucceed(f.stop())
-		time.Sleep(10 * time.Second)
+		advanceTime(10 * time.Second)
 		f.createNow(withClock(-2 * time.Minute))
 		tail := f.repo.NewTail(new(atomic.Uint64))
 		routes, err := tail.FindRoutes(t.Context(), repository.Position{})
@@ -202,7 +202,7 @@ func TestHasPointAfter(t *testing.T) {
 func TestPruneWithFastClockKeepsRunningChain(t *testing.T) {
 	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 		f.awaitPoint()
-		time.Sleep(time.Second)
+		advanceTime(time.Second)
 		f.createNow(withClock(0))
 		_, err := f.repo.Prune(t.Context(), repository.Retention{Keep: 1}, time.Now().Add(time.Hour))
 		f.mustSucceed(err)

@@ -212,16 +212,16 @@ func TestBackupInOutageHidesNoUnreadRecord(t *testing.T) {
 				f.withLock(func() { f.touched = nil; f.putWithN(cacheKey(1), 1, "only in a segment") })
 				f.awaitPoint()
 				f.withLock(func() { hidden = f.failReplicas(1, buckets) })
-				if time.Sleep(time.Minute); buckets != nil {
+				if advanceTime(time.Minute); buckets != nil {
 					_ = f.stop()
-					time.Sleep(time.Minute)
+					advanceTime(time.Minute)
 				}
 				nightly := f.creation()
 				nightly.Time = time.Now()
 				if _, err := f.repo.Create(t.Context(), f.cluster, nightly); err != nil {
 					t.Fatal(err)
 				}
-				if time.Sleep(time.Second); buckets != nil {
+				if advanceTime(time.Second); buckets != nil {
 					f.startFollower()
 				}
 				f.writeKeys(0, 100, "after the backup")
