@@ -115,6 +115,13 @@ type (
 	ListedKey = list.ListedKey
 )
 
+// The levels of [List.Detail]: see [message.Detail].
+const (
+	DetailMetadata = message.DetailMetadata
+	DetailValues   = message.DetailValues
+	DetailItems    = message.DetailItems
+)
+
 // Types for changing the items of collections, such as set members and hash fields.
 type (
 	// Mutation is a request to change a key's value and collection items atomically.

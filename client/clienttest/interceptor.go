@@ -108,7 +108,11 @@ func (d *interceptor) List(ctx context.Context, l coordinator.List) (coordinator
 	if err := d.admit(http.MethodGet, kv.Key{Bucket: l.Bucket}, &l.Options); err != nil {
 		return coordinator.ListResult{}, err
 	}
-	return d.coordinator.List(ctx, l)
+	page, err := d.coordinator.List(ctx, l)
+	for i := range page.Keys {
+		page.Keys[i].Read = nil // makes a scan call Get, where the test can refuse the key
+	}
+	return page, err
 }
 
 func (d *interceptor) sendAtomic(ctx context.Context, b atomicbatch.Batch) ([]coordinator.GetResult, error) {

@@ -24,6 +24,7 @@ func TestListMessages(t *testing.T) {
 		}
 		// These fields are optional, but a release that adds more must send them.
 		req.Before, req.Reverse = rapid.StringN(1, 5, -1).Draw(t, "before"), rapid.Bool().Draw(t, "reverse")
+		req.Detail = Detail(rapid.ByteRange(1, byte(DetailItems)).Draw(t, "detail"))
 		got, err := DecodeListRequest(append(req.Append(nil), 1, 2)) // trailing bytes that a later release might add
 		if err != nil || !reflect.DeepEqual(got, req) {
 			t.Fatalf("%+v, %v, want %+v", got, err, req)
@@ -34,6 +35,9 @@ func TestListMessages(t *testing.T) {
 		for _, name := range names {
 			s := NameState{Name: name, Digest: rapid.Uint64().Draw(t, "digest")}
 			s.Values, s.Items = rapid.IntRange(0, 9).Draw(t, "values"), rapid.Byte().Draw(t, "items")
+			if s.Size = rapid.IntRange(0, 2).Draw(t, "size"); s.Size > 0 {
+				s.Record, s.Reap = rapid.String().Draw(t, "record"), rapid.Uint64().Draw(t, "reap")
+			}
 			reply.Names = append(reply.Names, s)
 		}
 		reply.More = len(names) > 0 && rapid.Bool().Draw(t, "more")

@@ -113,8 +113,9 @@ func TestConditionsFollowRFC9110(t *testing.T) {
 // A page omits a key that was deleted after it was listed, and fetches no large value that it has no room for.
 func TestListingEntries(t *testing.T) {
 	store := &fakeKV{list: func(context.Context, coordinator.List) (coordinator.ListResult, error) {
+		large := func(name string) coordinator.ListedKey { return coordinator.ListedKey{Name: name, Size: 3 << 20} }
 		set := coordinator.ListedKey{Name: "a", Presence: coordinator.Presence{}.With(kv.ItemSet, true)}
-		return coordinator.ListResult{Keys: []coordinator.ListedKey{set, {Name: "gone"}, {Name: "x"}, {Name: "y"}, {Name: "z"}}}, nil
+		return coordinator.ListResult{Keys: []coordinator.ListedKey{set, {Name: "gone"}, large("x"), large("y"), large("z")}}, nil
 	}, get: func(_ context.Context, g coordinator.Get) (coordinator.GetResult, error) {
 		if g.Key.Name == "z" && !g.NoValues {
 			t.Error("a value beyond the page was fetched")
@@ -122,7 +123,11 @@ func TestListingEntries(t *testing.T) {
 		if g.Key.Name < "x" {
 			return coordinator.GetResult{}, nil
 		}
-		return readResult(newValue(1, "", func(s *kv.Sibling) { s.External, s.Length = true, 3<<20 })), nil
+		got := readResult(newValue(1, "", func(s *kv.Sibling) { s.External, s.Length = true, 3<<20 }))
+		if g.NoValues {
+			return got, nil
+		}
+		return got, g.Memory.Reserve(3 << 20)
 	}}
 	n := startServer(t, store)
 	for query, want := range map[string]string{

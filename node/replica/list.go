@@ -38,24 +38,21 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 	if req.Reverse {
 		cursor = &rest.Before
 	}
-	for len(reply.Names) < req.Limit {
+	var details *detailer
+	if req.Detail != message.DetailNames {
+		// As in a read, take the numbers before the records, so that they are never too high.
+		details = &detailer{replica: r, level: req.Detail, sendsRecords: !r.hasHomes(req.Bucket), reaps: r.reapNumbers.listStored()}
+	}
+	for len(reply.Names) < req.Limit && !details.isFull() {
 		keys, more, err := r.store.ListRange(rest, min(listBatch, req.Limit-len(reply.Names)))
 		if err != nil {
 			return message.ListReply{}, clientError(listError(err))
 		}
-		for i := range keys {
-			l := &keys[i]
-			*cursor = l.Slot.Key.Name
-			if !v.Owns(r.self, ring.Partition(l.Slot.Partition), req.N) {
-				continue
-			}
-			if s, ok := r.describeKey(l, &req); ok {
-				reply.Names = append(reply.Names, s)
-			}
-		}
-		if reply.More = more; !more {
+		done := r.appendNames(&reply, v, &req, keys, details)
+		if reply.More = more || done < len(keys); !reply.More {
 			break
 		}
+		*cursor = keys[done-1].Slot.Key.Name
 		runtime.Gosched()
 	}
 	reply.OutOfSync = slices.Concat(behind, r.stalePartitions(v, req.Bucket, req.N))
@@ -63,6 +60,87 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 	reply.OutOfSync = slices.Compact(reply.OutOfSync)
 	reply.HasSmallN = r.hasSmallN != nil && r.hasSmallN(req.Bucket)
 	return reply, nil
+}
+
+// appendNames adds the keys that this node owns to the reply until it is full. It returns how many keys it has examined.
+func (r *Replica) appendNames(
+	reply *message.ListReply, v ring.View, req *message.ListRequest, keys []storage.ListEntry, details *detailer,
+) int {
+	for i := range keys {
+		l := &keys[i]
+		if details.isFull() {
+			return i
+		}
+		if !v.Owns(r.self, ring.Partition(l.Slot.Partition), req.N) {
+			continue
+		}
+		if s, ok := r.describeKey(l, req); ok {
+			details.addTo(&s, l)
+			reply.Names = append(reply.Names, s)
+		}
+	}
+	return len(keys)
+}
+
+// A detailer adds sizes and records to the names of one listing. A nil detailer adds nothing.
+type detailer struct {
+	replica      *Replica
+	level        message.Detail
+	sendsRecords bool
+	reaps        map[uint16]uint64 // by partition
+
+	recordBytes, valueBytes int // the totals so far
+	buffer                  []byte
+}
+
+func (d *detailer) isFull() bool {
+	return d != nil && (d.recordBytes >= pageBytes || d.valueBytes >= message.MaxListedBytes)
+}
+
+func (d *detailer) addTo(s *message.NameState, l *storage.ListEntry) {
+	if d == nil || s.IsAbsent() {
+		return
+	}
+	s.Size = measureRecord(l.Record, d.level)
+	d.valueBytes += s.Size
+	if d.sendsRecords && s.Values > 0 && kv.SizeHint(l.Record) <= message.MaxListedRecordBytes {
+		if d.buffer = kv.AppendRecord(d.buffer[:0], l.Record); len(d.buffer) <= message.MaxListedRecordBytes {
+			s.Record, s.Reap = string(d.buffer), d.reaps[l.Slot.Partition]
+			d.recordBytes += len(s.Record)
+		}
+	}
+	for i := 0; i < len(l.Items) && d.level >= message.DetailItems; i++ {
+		if s.Has(l.Items[i].Kind) {
+			s.Size += d.replica.estimateCollection(l.Slot, l.Items[i])
+		}
+	}
+}
+
+func measureRecord(rec kv.Record, level message.Detail) int {
+	size := kv.SizeHint(rec)
+	for i := range rec.Live {
+		if v := &rec.Live[i].Value; v.External && level >= message.DetailValues {
+			size += int(v.Length)
+		}
+	}
+	return size
+}
+
+// estimateCollection estimates the bytes of a collection from its first items, up to the size of a page.
+func (r *Replica) estimateCollection(own kv.Slot, c storage.Collection) int {
+	const sampledItems, usualItemBytes = 16, 256
+	if c.Records <= sampledItems && !kv.IsChunked(c.Kind) { // too small to be worth a read
+		return int(c.Records) * usualItemBytes
+	}
+	var count, size uint64
+	_ = r.store.ScanItems(own, c.Kind, "", func(item string, rec kv.Record) error { // the read of the key reports any damage
+		size += uint64(len(item) + measureRecord(rec, message.DetailValues))
+		if count++; count == sampledItems {
+			return errPageEnd
+		}
+		return nil
+	})
+	return int(min(size/max(count, 1)*c.Shown, message.MaxListedBytes))
 }
 
 // listError converts the store's error about an incomplete key index into a retryable error for the client.

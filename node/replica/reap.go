@@ -87,6 +87,17 @@ func (n *numberTable) get(partition uint16) partitionNumber {
 // label.
 func (n *numberTable) getStored(partition uint16) uint64 { return n.get(partition).stored }
 
+// listStored returns the value on disk of each partition's counter. It may omit zeros.
+func (n *numberTable) listStored() map[uint16]uint64 {
+	n.mu.RLock()
+	defer n.mu.RUnlock()
+	all := make(map[uint16]uint64, len(n.byPartition))
+	for p, at := range n.byPartition {
+		all[p] = at.stored
+	}
+	return all
+}
+
 // getKnown returns the latest value of a partition's counter, and whether that value is on disk yet.
 func (n *numberTable) getKnown(partition uint16) (uint64, bool) {
 	at := n.get(partition)

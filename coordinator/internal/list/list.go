@@ -31,6 +31,7 @@ type Lister struct {
 type Reader interface {
 	Collect(ctx context.Context, p quorum.Plan, q read.Request) (read.Result, error)
 	Get(ctx context.Context, g read.Get) (read.GetResult, error)
+	GetFromRecord(ctx context.Context, key kv.Key, policy bucket.Policy, record kv.Record, reap uint64) (read.GetResult, error)
 	KindsOf(ctx context.Context, o message.Options, key kv.Key) (kinds []kv.ItemKind, err error)
 }
 
@@ -58,9 +59,14 @@ type List struct {
 	Removed bool
 	// Sweep, if not nil, makes the listing cover the keys that were written with a smaller n.
 	Sweep *Sweep
+	// Detail requests [ListedKey.Size] and [ListedKey.Read]. The page then also ends at about [message.MaxListedBytes].
+	Detail message.Detail
 
-	homesSweep *Sweep // takes the place of Sweep in a linearizable bucket
+	homesSweep *Sweep    // takes the place of Sweep in a linearizable bucket
+	stopAt     time.Time // when to return a short page, if few keys match or many must be read
 }
+
+func (l *List) isLate() bool { return time.Now().After(l.stopAt) }
 
 // selectNames returns a request for the names of l that follow the cursor, which is empty at the start.
 func (l *List) selectNames(cursor string) message.ListRequest {
@@ -93,20 +99,26 @@ type Result struct {
 	Next string
 }
 
+func (r *Result) sumSizes() (size int) {
+	for i := range r.Keys {
+		size += r.Keys[i].Size
+	}
+	return size
+}
+
 // ListedKey is one key of a listing, with the kinds of data that it holds.
 type ListedKey struct {
 	message.Presence
 
 	Name string
+	// Size estimates the bytes of the data that [List.Detail] covers. It is 0 if it is unknown.
+	Size int
+	// Read, if not nil, is the result of a [read.Get] with NoValues, at the time of the listing.
+	Read *read.GetResult
 }
 
-// When replicas disagree about a listed key, the listing reads that key to see whether it exists.
-// maxConcurrentReads bounds how many such reads run concurrently. readAhead bounds how many keys are checked
-// before it is known whether they fit on the page.
-const (
-	maxConcurrentReads = 16
-	readAhead          = 100
-)
+// maxConcurrentReads limits how many keys a listing reads at a time, because their replicas disagree.
+const maxConcurrentReads = 128
 
 // namesGrowth is the largest factor by which a listing enlarges its requests while its page is not full.
 const namesGrowth = 8
@@ -132,7 +144,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 		l.Sweep, l.homesSweep = nil, l.Sweep
 	}
 	trace.From(ctx).NoteQuorum(trace.Quorum{N: l.N, R: l.R.String()})
-	begun := time.Now()
+	l.stopAt = time.Now().Add(l.Timeout / 4)
 	ctx, cancel := ls.pool.WithTimeout(ctx, l.Timeout)
 	defer cancel()
 	out := Result{Next: l.After}
@@ -152,8 +164,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 		case !more:
 			out.Next = ""
 			return out, nil
-		// if few keys match, return a short page after a quarter of the timeout
-		case len(out.Keys) == l.Limit || time.Since(begun) > l.Timeout/4:
+		case len(out.Keys) == l.Limit || l.isLate() || out.sumSizes() >= message.MaxListedBytes:
 			return out, nil
 		}
 		names = chooseNextCount(names, len(out.Keys)-before, l.Limit-len(out.Keys))
@@ -190,22 +201,41 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 		return covered.countsFor(from, p.View.Partition(kv.Key{Bucket: l.Bucket, Name: name}.Hash()))
 	})
 	for len(names) > 0 {
-		batch := names[:min(len(names), readAhead)]
+		batch := names[:min(len(names), maxConcurrentReads)]
 		names = names[len(batch):]
 		if err := ls.readDiffering(ctx, l, batch, b.HasHomes); err != nil {
 			return false, err
 		}
 		for i, m := range batch {
 			if l.includesKey(m.Presence) {
-				out.Keys = append(out.Keys, ListedKey{m.Presence, m.Name})
+				out.Keys = append(out.Keys, ListedKey{Presence: m.Presence, Name: m.Name, Size: m.Size, Read: ls.readListed(ctx, &l, &b, &m)})
 			}
 			out.Next = m.Name
 			if len(out.Keys) == l.Limit {
 				return more || len(names) > 0 || i < len(batch)-1, nil
 			}
 		}
+		if l.isLate() && slices.ContainsFunc(names, func(m MergedName) bool { return !m.Agreed }) {
+			return true, nil
+		}
 	}
 	return more, nil
+}
+
+// readListed returns what a read of a key would return, or nil if the listing does not show that.
+func (ls *Lister) readListed(ctx context.Context, l *List, b *bucket.Entry, m *MergedName) *read.GetResult {
+	if !m.Agreed || m.Record == "" || b.HasHomes {
+		return nil
+	}
+	record, err := kv.DecodeRecord([]byte(m.Record))
+	if err != nil {
+		return nil
+	}
+	got, err := ls.reader.GetFromRecord(ctx, kv.Key{Bucket: l.Bucket, Name: m.Name}, b.Policy(), record, m.Reap)
+	if err != nil {
+		return nil
+	}
+	return &got
 }
 
 // SeesPending reports whether key listings show a new key as soon as its write is committed, in a
@@ -269,7 +299,7 @@ func (ls *Lister) fetchLists(
 	covered := newCoverage(first, end, planAt, l.R, func(ids []kv.NodeID) { ls.pool.Latencies.Sort(ids, locality.Class) })
 	req := l.selectNames(after)
 	req.N, req.Limit, req.At = max(l.N, planAt(0).MaxN), namesPerNode(p, l), ls.pool.Clock.Now()
-	req.LastWriteWins = b.Policy() == bucket.LWW
+	req.LastWriteWins, req.Detail = b.Policy() == bucket.LWW, l.Detail
 	calls := fanout.NewCalls[kv.NodeID, message.ListReply](ls.pool, len(covered.nodes))
 	covered.excludeNodes(isExcluded)
 	covered.callsAll = l.Sweep != nil
@@ -339,14 +369,13 @@ func ShortfallError(ctx context.Context, p quorum.Plan, t *quorum.Tally) error {
 	return e
 }
 
-// readDiffering reads each key that the replicas have listed differently, and records which data the key
+// readDiffering concurrently reads each key that the replicas have listed differently, and records which data the key
 // really holds.
 //
 // homed means that the bucket is linearizable. The read then looks for collections even if no replica listed
 // any, because listings miss items that are committed but not yet applied.
 func (ls *Lister) readDiffering(ctx context.Context, l List, names []MergedName, homed bool) error {
 	var reads errgroup.Group
-	reads.SetLimit(maxConcurrentReads)
 	for i := range names {
 		if m := &names[i]; !m.Agreed {
 			key, hasItems := kv.Key{Bucket: l.Bucket, Name: m.Name}, m.Items != 0 || homed

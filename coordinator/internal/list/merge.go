@@ -78,10 +78,13 @@ func (m merger) mergeName(name string, counts func(from kv.NodeID, name string) 
 			continue
 		}
 		if all.Name == "" {
-			all.NameState = *s
+			all.Name, all.Presence, all.Digest = s.Name, s.Presence, s.Digest
 		}
-		all.Agreed = all.Agreed && all.NameState == *s && !s.Has(message.KindUncertain)
-		all.Items |= s.Items
+		all.Agreed = all.Agreed && all.Presence == s.Presence && all.Digest == s.Digest && !s.Has(message.KindUncertain)
+		all.Items, all.Size = all.Items|s.Items, max(all.Size, s.Size)
+		if s.Record != "" && (all.Record == "" || s.Reap > all.Reap) && counts(l.From, name) {
+			all.Record, all.Reap = s.Record, s.Reap
+		}
 		m.next[i]++
 	}
 	return all

@@ -95,6 +95,7 @@ var layers = []layer{
 	{path: "coordinator", rank: 110},
 
 	{path: "internal/recovery/quarantine", rank: 120},
+	{path: "coordinator/scan", rank: 115},
 	{path: "coordinator/txn", rank: 120},
 	{path: "coordinator/atomicbatch", rank: 120},
 	{path: "coordinator/wholekey", rank: 120},

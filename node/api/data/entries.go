@@ -1,19 +1,17 @@
 package data
 
 import (
+	"cmp"
 	"context"
-	"sync"
-	"time"
+	"slices"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/scan"
 	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/vclock"
 )
-
-// maxEntryPageBytes is the size after which a page of entries ends. Its last entry may exceed it.
-const maxEntryPageBytes = 4 << 20
 
 // listEntry is one key of a listing that includes metadata or values.
 type listEntry struct {
@@ -24,117 +22,65 @@ type listEntry struct {
 	Context string        `json:"context,omitempty"`
 
 	values []coordinator.Value
-	err    error
+	size   int // in the response, in bytes
 }
 
-// An entryPage reads the keys that a listing has found. Each is an ordinary read, so it works with nodes of any release.
-type entryPage struct {
-	service *Service
-	params  listParams
-	keyring *vclock.Keyring
-	budget  *batchBudget
-	size    int // of the entries so far, in bytes
-}
-
-// respondEntries responds with the entries of the first keys in found. The page ends early if it is full, or once half of
-// the timeout has passed.
-func (p *entryPage) respondEntries(found coordinator.ListResult, timeout time.Duration) error {
-	if p.keyring == nil {
+// listEntries responds with one page of a bucket's keys, and their metadata or values.
+func (s *Service) listEntries(x *httpd.Exchange, l coordinator.List) error {
+	keyring := s.Keyring()
+	if keyring == nil {
 		return httpd.NotReady("this node has not joined a cluster yet: try another node, or see /readyz?verbose")
 	}
-	ctx, cancel := p.budget.x.WithTimeout(timeout)
+	ctx, cancel := x.WithTimeout(cmp.Or(l.Timeout, s.Timeout))
 	defer cancel()
-	page := listPage{Keys: []jsontext.Text{}, Next: jsontext.Text(found.Next)}
-	var entries []listEntry
-	for rest, begun := found.Keys, time.Now(); len(rest) > 0; {
-		read := p.readEntries(ctx, rest[:min(len(rest), batchConcurrency)])
-		for _, e := range read {
-			if e.err != nil {
-				return e.err
-			}
-			if p.isStillListed(&e) {
-				entries, page.Keys = append(entries, e), append(page.Keys, e.Key)
-			}
-		}
-		if rest = rest[len(read):]; len(rest) > 0 && (p.size >= maxEntryPageBytes || time.Since(begun) > timeout/2) {
-			page.Next = read[len(read)-1].Key
-			break
-		}
-	}
-	if err := (&batchShare{budget: p.budget}).Reserve(p.size - p.budget.held); err != nil { // for the names
+	request := scan.Request{List: l, Memory: x, TakeRate: x.Visitor().TakeSpare}
+	found, err := scan.Read(ctx, s.KV, request, func(ctx context.Context, k *scan.Key) (listEntry, error) {
+		return s.readEntry(ctx, l.Bucket, k, keyring)
+	})
+	if err != nil {
 		return err
 	}
-	page.Unread = p.params.Sweep.Unread()
-	return p.budget.respondJSON(len(entries), func(w *jsonWriter) {
+	entries := slices.DeleteFunc(found.Keys, func(e listEntry) bool { // a key may have changed since it was listed
+		return len(e.values)+len(e.Holds) == 0 || (l.Siblings && len(e.values) < 2)
+	})
+	page := listPage{Keys: make([]jsontext.Text, len(entries)), Next: jsontext.Text(found.Next), Unread: l.Sweep.Unread()}
+	budget := &batchBudget{x: x, server: s.Server}
+	for i := range entries {
+		page.Keys[i], budget.held = entries[i].Key, budget.held+entries[i].size
+	}
+	return budget.respondJSON(len(entries), func(w *jsonWriter) {
 		w.writeFields("{", page)
 		w.writeArray(`,"entries":`, len(entries), func(i int) {
 			w.writeFields("{", &entries[i])
-			w.writeValues(entries[i].values, p.params.withData)
+			w.writeValues(entries[i].values, l.Detail == coordinator.DetailValues)
 			w.writeRaw("}")
 		})
 		w.writeRaw("}\n")
 	})
 }
 
-// isStillListed reports whether a key belongs on the page, although it may have changed since the listing found it.
-func (p *entryPage) isStillListed(e *listEntry) bool {
-	if p.params.Siblings {
-		return len(e.values) > 1
+func (s *Service) readEntry(ctx context.Context, bucket string, k *scan.Key, keyring *vclock.Keyring) (listEntry, error) {
+	got, err := k.Get(ctx)
+	if err != nil {
+		return listEntry{}, err
 	}
-	return len(e.values)+len(e.Holds) > 0
-}
-
-// readEntries concurrently reads as many of the keys as fit on the page, and at least one. A first read returns only
-// small values and the lengths of the others, so that no large value is fetched in vain.
-func (p *entryPage) readEntries(ctx context.Context, keys []coordinator.ListedKey) []listEntry {
-	entries := make([]listEntry, len(keys))
-	var reads sync.WaitGroup
-	for i := range keys {
-		reads.Go(func() { entries[i] = p.readEntry(ctx, keys[i], false) })
-	}
-	reads.Wait()
-	defer reads.Wait()
-	for i := range keys {
-		missing := 0
-		for _, v := range entries[i].values {
-			if v.Value.External && p.params.withData {
-				missing += int(v.Value.Length)
-			}
-		}
-		if p.size += 2*len(keys[i].Name) + measureValues(entries[i].values) + missing; missing > 0 {
-			reads.Go(func() { entries[i] = p.readEntry(ctx, keys[i], true) })
-		}
-		if p.size >= maxEntryPageBytes {
-			return entries[:i+1]
-		}
-	}
-	return entries
-}
-
-func (p *entryPage) readEntry(ctx context.Context, listed coordinator.ListedKey, withLarge bool) (e listEntry) {
-	_ = p.params.Sweep.Run(p.params.Options, func(o coordinator.Options) error { // the entry holds the error
-		e = p.readEntryWith(ctx, o, listed, withLarge)
-		return e.err
-	})
-	return e
-}
-
-func (p *entryPage) readEntryWith(ctx context.Context, o coordinator.Options, listed coordinator.ListedKey, withLarge bool) listEntry {
-	s, c := p.service, call{key: kv.Key{Bucket: p.params.Bucket, Name: listed.Name}, keyring: p.keyring}
-	got, err := s.readWithin(ctx, p.budget, coordinator.Get{Options: o, Key: c.key, NoValues: !withLarge})
+	s.convertToWallTime(got.Values)
+	c := call{key: kv.Key{Bucket: bucket, Name: k.Name}, keyring: keyring}
 	e := listEntry{
-		Key: jsontext.Text(listed.Name), Expires: formatExpiry(findLastToExpire(got.Values)), ETag: formatETag(got.ETag),
-		Context: c.sealToken(got.Token), values: got.Values, err: err,
+		Key: jsontext.Text(k.Name), Expires: formatExpiry(findLastToExpire(got.Values)), ETag: formatETag(got.ETag),
+		Context: c.sealToken(got.Token), values: got.Values, size: 2*len(k.Name) + measureValues(got.Values),
 	}
 	for _, kind := range kv.CollectionKinds() {
-		if listed.Has(kind) {
+		if k.Has(kind) {
 			e.Holds = append(e.Holds, kind.String())
 		}
 	}
-	if err == nil && len(e.Holds) > 0 && len(e.values) == 0 { // no value shows the key's expiry
-		var state coordinator.QueryResult
-		state, e.err = s.KV.Query(ctx, coordinator.Query{Options: o, Key: c.key, NoValues: true})
+	if len(e.Holds) > 0 && len(e.values) == 0 { // no value shows the key's expiry
+		state, err := s.KV.Query(ctx, coordinator.Query{Options: k.Options, Key: c.key, NoValues: true})
+		if err != nil {
+			return e, err
+		}
 		e.Expires = formatExpiry(kv.Sibling{Expires: WallExpiry(s.Clock, state.Expiry)})
 	}
-	return e
+	return e, k.Keep(e.size)
 }

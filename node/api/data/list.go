@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"fmt"
 	"strconv"
-	"time"
 
 	"github.com/valyala/fasthttp"
 
@@ -25,49 +24,47 @@ type listPage struct {
 	Unread []string        `json:"unread,omitempty"` // with any_n, the nodes whose replicas were left out
 }
 
-// listParams are the parsed query parameters of a listing.
-type listParams struct {
-	coordinator.List
-
-	withEntries, withData bool
-}
-
-var listParameters = []parse.Param[listParams]{
-	{Name: "prefix", Set: func(l *listParams, v string) error { l.Prefix = v; return nil }},
-	{Name: paramAfter, Set: func(l *listParams, v string) error { l.After = v; return nil }},
-	{Name: "start", Set: func(l *listParams, v string) error { l.Start = v; return nil }},
-	{Name: "end", Set: func(l *listParams, v string) error { l.End = v; return nil }},
-	{Name: "order", Set: func(l *listParams, v string) (err error) { l.Reverse, err = parseOrder(v); return err }},
-	{Name: "include", Set: func(l *listParams, v string) error {
-		if l.withEntries, l.withData = true, v == "values"; !l.withData && v != "metadata" {
+var listParameters = []parse.Param[coordinator.List]{
+	{Name: "prefix", Set: func(l *coordinator.List, v string) error { l.Prefix = v; return nil }},
+	{Name: paramAfter, Set: func(l *coordinator.List, v string) error { l.After = v; return nil }},
+	{Name: "start", Set: func(l *coordinator.List, v string) error { l.Start = v; return nil }},
+	{Name: "end", Set: func(l *coordinator.List, v string) error { l.End = v; return nil }},
+	{Name: "order", Set: func(l *coordinator.List, v string) (err error) { l.Reverse, err = parseOrder(v); return err }},
+	{Name: "include", Set: func(l *coordinator.List, v string) error {
+		switch v {
+		case "metadata":
+			l.Detail = coordinator.DetailMetadata
+		case "values":
+			l.Detail = coordinator.DetailValues
+		default:
 			return fmt.Errorf("%q: use metadata or values", v)
 		}
 		return nil
 	}},
-	{Name: paramLimit, Set: func(l *listParams, v string) (err error) {
+	{Name: paramLimit, Set: func(l *coordinator.List, v string) (err error) {
 		if l.Limit, err = strconv.Atoi(v); err != nil || l.Limit < 1 || l.Limit > coordinator.MaxList {
 			return fmt.Errorf("%q: use 1 to %d keys", v, coordinator.MaxList)
 		}
 		return nil
 	}},
-	{Name: "siblings", Set: func(l *listParams, v string) (err error) { l.Siblings, err = parse.Bool(v); return err }},
-	{Name: "any_n", Set: func(l *listParams, v string) error {
+	{Name: "siblings", Set: func(l *coordinator.List, v string) (err error) { l.Siblings, err = parse.Bool(v); return err }},
+	{Name: "any_n", Set: func(l *coordinator.List, v string) error {
 		anyN, err := parse.Bool(v)
 		if anyN {
 			l.Sweep = &coordinator.Sweep{Alternative: "leave such keys out with --r quorum (over HTTP, omit any_n)"}
 		}
 		return err
 	}},
-	{Name: "n", Set: func(l *listParams, v string) (err error) { l.N, err = parse.ReplicaCount(v); return err }},
-	{Name: "r", Set: func(l *listParams, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
-	{Name: "timeout", Set: func(l *listParams, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
-	httpd.TraceParam[listParams](),
+	{Name: "n", Set: func(l *coordinator.List, v string) (err error) { l.N, err = parse.ReplicaCount(v); return err }},
+	{Name: "r", Set: func(l *coordinator.List, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
+	{Name: "timeout", Set: func(l *coordinator.List, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
+	httpd.TraceParam[coordinator.List](),
 }
 
 // isBucketPath reports whether a path under /kv/ names only a bucket and no key.
 func isBucketPath(path []byte) bool { return len(path) > 0 && bytes.IndexByte(path, '/') < 0 }
 
-func (s *Service) parseListing(x *httpd.Exchange) (listParams, error) {
+func (s *Service) parseListing(x *httpd.Exchange) (coordinator.List, error) {
 	l, err := parse.Query(x.Query, listParameters)
 	if err = cmp.Or(err, x.RefuseKeyHeaders()); err != nil {
 		return l, err
@@ -92,7 +89,8 @@ func (s *Service) listKeys(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	if l.withEntries {
+	withEntries := l.Detail >= coordinator.DetailMetadata
+	if withEntries {
 		if err := x.AwaitSpareRate(); err != nil {
 			return err
 		}
@@ -101,17 +99,12 @@ func (s *Service) listKeys(x *httpd.Exchange) error {
 		return err
 	}
 	defer x.Leave()
-	deadline := time.Now().Add(cmp.Or(l.Timeout, s.Timeout))
-	found, err := s.KV.List(x.Context(), l.List)
+	if withEntries {
+		return s.listEntries(x, l)
+	}
+	found, err := s.KV.List(x.Context(), l)
 	if err != nil {
 		return err
-	}
-	if l.withEntries {
-		if n := x.LimitPage(len(found.Keys)); n < len(found.Keys) {
-			found.Keys, found.Next = found.Keys[:n], found.Keys[n-1].Name
-		}
-		page := entryPage{service: s, params: l, keyring: s.Keyring(), budget: &batchBudget{x: x, server: s.Server}}
-		return page.respondEntries(found, time.Until(deadline))
 	}
 	page, size := listPage{Keys: make([]jsontext.Text, len(found.Keys)), Next: jsontext.Text(found.Next), Unread: l.Sweep.Unread()}, 0
 	for i, k := range found.Keys {

@@ -17,6 +17,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/scan"
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/base/jsontext"
@@ -53,12 +54,6 @@ func (s *Service) Routes() []*httpd.Route {
 		httpd.NewRoute("/import/", httpd.AllPorts, httpd.ScopeBucket).Post(access.Write, s.serveImport),
 	}
 }
-
-// A page ends after pageKeys keys, or with the line that takes it past pageBytes.
-const (
-	pageKeys  = 500
-	pageBytes = 1 << 20
-)
 
 // exportOrder lists the kinds of data in the order of a key's lines. Kind 0 is the value. Lists and streams
 // come first, because they can be created only in an empty key.
@@ -159,25 +154,24 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 	defer x.Leave()
 	ctx, cancel := x.WithTimeout(schema.TransferTimeout)
 	defer cancel()
-	p := &page{Service: s, memory: x, bucket: name, at: params.after, maxSize: pageBytes, out: schema.ExportPage{Lines: []json.RawMessage{}}}
-	var more bool
+	page := schema.ExportPage{Lines: []json.RawMessage{}}
+	var next *cursor
 	if params.key == "" {
-		more, err = p.addKeys(ctx, x.Visitor(), params.quorumOnly)
-		p.out.Unread = p.sweep.Unread()
+		next, err = s.exportKeys(ctx, x, name, params, &page)
 	} else {
-		more, err = p.addOneLine(ctx, params.key, params.lineType)
+		next, err = s.exportOneLine(ctx, x, name, params, &page)
 	}
 	if err != nil {
 		return err
 	}
-	if more {
-		b, err := json.Marshal(p.at)
+	if next != nil {
+		b, err := json.Marshal(next)
 		if err != nil {
 			return err
 		}
-		p.out.Next = base64.RawURLEncoding.EncodeToString(b)
+		page.Next = base64.RawURLEncoding.EncodeToString(b)
 	}
-	body, err := exportfile.Encode(p.out)
+	body, err := exportfile.Encode(page)
 	if err = cmp.Or(err, x.Reserve(len(body))); err != nil {
 		return err
 	}
@@ -185,65 +179,68 @@ func (s *Service) serveExport(x *httpd.Exchange) error {
 	return nil
 }
 
-// page collects the response to one export request.
-type page struct {
-	*Service
-
-	memory  coordinator.MemoryBudget // must grant the memory for a large value before it is fetched
-	options coordinator.Options
-	sweep   *coordinator.Sweep
-	bucket  string
-	at      cursor
-	out     schema.ExportPage
-	size    int
-	maxSize int // the page ends with the line that reaches this size
-}
-
-// addOneLine adds the next line of the given type from one key, and reports whether more such lines may follow.
-func (p *page) addOneLine(ctx context.Context, key, lineType string) (more bool, err error) {
+// exportOneLine adds the next line of one type from one key to the page. It returns a cursor if more such lines may follow.
+func (s *Service) exportOneLine(
+	ctx context.Context, memory coordinator.MemoryBudget, bucket string, p exportParams, page *schema.ExportPage,
+) (next *cursor, err error) {
+	e := &keyExport{service: s, key: kv.Key{Bucket: bucket, Name: p.key}, at: p.after, memory: memory}
+	e.get = func(ctx context.Context) (coordinator.GetResult, error) {
+		return s.KV.Get(ctx, coordinator.Get{Key: e.key, Memory: memory})
+	}
 	// A stream's consumer groups follow its entries, but each can be requested without the other.
-	groups := lineType == exportfile.TypeGroup
-	p.at.Key, p.at.Kinds, p.at.At.Group = []byte(key), []kv.ItemKind{kindOfLine[lineType]}, groups
-	p.maxSize = 1
-	err = p.addLines(ctx)
-	return len(p.at.Kinds) > 0 && p.at.At.Group == groups, err
+	groups := p.lineType == exportfile.TypeGroup
+	e.at.Key, e.at.Kinds, e.at.At.Group = []byte(p.key), []kv.ItemKind{kindOfLine[p.lineType]}, groups
+	for len(e.at.Kinds) > 0 && len(e.lines) == 0 {
+		if _, err := e.addLine(ctx); err != nil {
+			return nil, err
+		}
+	}
+	if page.Lines = append(page.Lines, e.lines...); len(e.at.Kinds) > 0 && e.at.At.Group == groups {
+		next = &e.at
+	}
+	return next, nil
 }
 
-// beginSweep makes the page cover data with a smaller n. If the page continues a key, a short listing first finds out which
-// replicas the rest of that key needs.
-func (p *page) beginSweep(ctx context.Context) (err error) {
-	p.sweep = &coordinator.Sweep{Alternative: schema.QuorumOnlyAdvice}
-	if len(p.at.Kinds) > 0 {
-		_, err = p.KV.List(ctx, coordinator.List{Bucket: p.bucket, Prefix: string(p.at.Key), Limit: 1, Removed: true, Sweep: p.sweep})
+// exportKeys fills the page with the lines that follow the cursor. It returns a cursor if more data may follow.
+func (s *Service) exportKeys(
+	ctx context.Context, x *httpd.Exchange, bucket string, p exportParams, page *schema.ExportPage,
+) (next *cursor, err error) {
+	request := scan.Request{
+		List:    coordinator.List{Bucket: bucket, After: string(p.after.Key), Detail: coordinator.DetailItems},
+		Resumes: len(p.after.Kinds) > 0, Memory: x, TakeRate: x.Visitor().TakeSpare,
 	}
-	return err
+	if !p.quorumOnly {
+		request.List.Sweep = &coordinator.Sweep{Alternative: schema.QuorumOnlyAdvice}
+	}
+	found, err := scan.Read(ctx, s.KV, request, func(ctx context.Context, k *scan.Key) (*keyExport, error) {
+		e := &keyExport{service: s, key: kv.Key{Bucket: bucket, Name: k.Name}, at: p.after, options: k.Options, memory: k, get: k.Get}
+		if k.Name != request.List.After {
+			e.at = newKeyCursor(k.ListedKey)
+		}
+		return e, e.addLines(ctx, k)
+	})
+	if found.Next != "" {
+		next = &cursor{Key: []byte(found.Next)}
+	}
+	for _, e := range found.Keys {
+		if page.Lines = append(page.Lines, e.lines...); len(e.at.Kinds) > 0 { // only the last key can be incomplete
+			next = &e.at
+		}
+	}
+	page.Unread = request.List.Sweep.Unread()
+	return next, err
 }
 
-// addKeys fills the page, and reports whether more data may follow.
-func (p *page) addKeys(ctx context.Context, visitor *access.Session, quorumOnly bool) (more bool, err error) {
-	if !quorumOnly {
-		if err := p.beginSweep(ctx); err != nil {
-			return false, err
-		}
-	}
-	if err := p.addLines(ctx); err != nil || p.size >= p.maxSize {
-		return true, err
-	}
-	listed, err := p.KV.List(ctx, coordinator.List{Bucket: p.bucket, After: string(p.at.Key), Limit: pageKeys, Sweep: p.sweep})
-	if err != nil {
-		return false, err
-	}
-	for i, k := range listed.Keys {
-		if i > 0 && visitor.TakeSpare(1) == 0 { // the request itself has counted for the first key
-			return true, nil
-		}
-		p.at = newKeyCursor(k)
-		if err := p.addLines(ctx); err != nil || p.size >= p.maxSize {
-			return true, err
-		}
-	}
-	p.at = cursor{Key: []byte(listed.Next)}
-	return listed.Next != "", nil
+// keyExport converts one key to lines.
+type keyExport struct {
+	service *Service
+	key     kv.Key
+	options coordinator.Options
+	memory  coordinator.MemoryBudget // must grant the memory for a large value before it is fetched
+	get     func(context.Context) (coordinator.GetResult, error)
+
+	at    cursor
+	lines []json.RawMessage
 }
 
 // newKeyCursor returns the position before the first line of a key.
@@ -257,60 +254,59 @@ func newKeyCursor(k coordinator.ListedKey) cursor {
 	return at
 }
 
-// addLines adds lines of the current key until the key ends or the page is full.
-func (p *page) addLines(ctx context.Context) error {
-	key := kv.Key{Bucket: p.bucket, Name: string(p.at.Key)}
-	for len(p.at.Kinds) > 0 && p.size < p.maxSize {
-		var line exportfile.Line
-		var next exportfile.Position
-		err := p.sweep.Run(coordinator.Options{}, func(o coordinator.Options) (err error) {
-			p.options = o
-			line, next, err = p.readLine(ctx, key, p.at.Kinds[0], p.at.At)
-			return err
-		})
-		if err != nil {
-			return addSubject(fmt.Sprint(key), err)
-		}
-		if p.at.At = next; !next.More {
-			p.at.Kinds, p.at.At = p.at.Kinds[1:], exportfile.Position{}
-		}
-		if line.Type == "" {
-			continue
-		}
-		line.Key, line.Part = jsontext.Text(key.Name), int(p.at.Part)
-		text, err := exportfile.Encode(line)
-		if err != nil {
+// addLines adds lines until the key or the page ends.
+func (e *keyExport) addLines(ctx context.Context, k *scan.Key) error {
+	for isFirst := true; len(e.at.Kinds) > 0 && (isFirst || k.Continues()); isFirst = false {
+		size, err := e.addLine(ctx)
+		if err = cmp.Or(err, k.Keep(size)); err != nil {
 			return err
 		}
-		p.at.Part++
-		p.out.Lines, p.size = append(p.out.Lines, text), p.size+len(text)
 	}
 	return nil
 }
 
+// addLine advances the cursor by one line, and returns the line's size. That is 0 if there is no data at the cursor.
+func (e *keyExport) addLine(ctx context.Context) (size int, err error) {
+	line, next, err := e.readLine(ctx, e.at.Kinds[0], e.at.At)
+	if err != nil {
+		return 0, addSubject(fmt.Sprint(e.key), err)
+	}
+	if e.at.At = next; !next.More {
+		e.at.Kinds, e.at.At = e.at.Kinds[1:], exportfile.Position{}
+	}
+	if line.Type == "" {
+		return 0, nil
+	}
+	line.Key, line.Part = jsontext.Text(e.key.Name), int(e.at.Part)
+	text, err := exportfile.Encode(line)
+	e.at.Part++
+	e.lines = append(e.lines, text)
+	return len(text), err
+}
+
 // readLine reads one line of a key. The line has no type if there is no data at the position.
-func (p *page) readLine(
-	ctx context.Context, key kv.Key, kind kv.ItemKind, at exportfile.Position,
+func (e *keyExport) readLine(
+	ctx context.Context, kind kv.ItemKind, at exportfile.Position,
 ) (line exportfile.Line, next exportfile.Position, err error) {
 	if kind == 0 {
-		line, err = p.readValues(ctx, key)
+		line, err = e.readValues(ctx)
 		return line, next, err
 	}
-	q := coordinator.Query{Options: p.options, Key: key, Memory: p.memory, NoValues: kv.IsChunked(kind)}
+	q := coordinator.Query{Options: e.options, Key: e.key, Memory: e.memory, NoValues: kv.IsChunked(kind)}
 	if !q.NoValues {
 		q.Ranges = []coordinator.Range{{Kind: kind, From: string(at.Name), Limit: coordinator.MaxRange}}
 	}
-	got, err := p.KV.Query(ctx, q)
+	got, err := e.service.KV.Query(ctx, q)
 	if err != nil {
 		return line, next, err
 	}
 	if q.NoValues {
-		line, next, err = p.Queues.ExportQueue(ctx, key, kind, at)
+		line, next, err = e.service.Queues.ExportQueue(ctx, e.key, kind, at)
 	} else {
 		line, err = convertItems(kind, got.Pages[0].Items)
 		next = exportfile.Position{More: got.Pages[0].Next != "", Name: []byte(got.Pages[0].Next)}
 	}
-	line.Expires = exportfile.TimeOf(data.WallExpiry(p.Clock, got.Expiry))
+	line.Expires = exportfile.TimeOf(data.WallExpiry(e.service.Clock, got.Expiry))
 	return line, next, err
 }
 
@@ -336,12 +332,12 @@ func convertItems(kind kv.ItemKind, items []coordinator.Entry) (exportfile.Line,
 	return line, nil
 }
 
-func (p *page) readValues(ctx context.Context, key kv.Key) (line exportfile.Line, err error) {
-	got, err := p.KV.Get(ctx, coordinator.Get{Options: p.options, Key: key, Memory: p.memory})
+func (e *keyExport) readValues(ctx context.Context) (line exportfile.Line, err error) {
+	got, err := e.get(ctx)
 	for _, v := range wholekey.ConvertValues(got.Values) {
 		out := exportfile.Value{
 			Data: new(exportfile.Data(v.Value)), ContentType: jsontext.Text(v.ContentType), Meta: map[string]jsontext.Text{},
-			Expires: exportfile.TimeOf(data.WallExpiry(p.Clock, v.Ends)),
+			Expires: exportfile.TimeOf(data.WallExpiry(e.service.Clock, v.Ends)),
 		}
 		for _, m := range v.Meta {
 			if m.Name == fasthttp.HeaderContentEncoding {

@@ -91,8 +91,8 @@ func (fullNode) Query(_ context.Context, q coordinator.Query) (coordinator.Query
 
 func TestExportReservesMemoryBeforeReading(t *testing.T) {
 	for _, lineType := range []string{exportfile.TypeValue, exportfile.TypeHash} {
-		p := &page{Service: &Service{KV: fullNode{}}, memory: fullNode{}}
-		if _, err := p.addOneLine(t.Context(), "k", lineType); !errors.Is(err, errNoMemory) {
+		s, params := &Service{KV: fullNode{}}, exportParams{key: "k", lineType: lineType}
+		if _, err := s.exportOneLine(t.Context(), fullNode{}, "b", params, nil); !errors.Is(err, errNoMemory) {
 			t.Errorf("%s: %v", lineType, err)
 		}
 	}

@@ -274,7 +274,7 @@ func (n *exportNode) testLargeKeys(t *testing.T) {
 		writes.Set(ctx, fmt.Sprint("z", i), i, 0)
 	}
 	writes.SAdd(ctx, "set", members...)
-	writes.RPush(ctx, "list", strings.Repeat("\xff", 1<<20), "b", "c")
+	writes.RPush(ctx, "list", strings.Repeat("\xff", 3<<20), "b", "c")
 	writes.Do(ctx, "XGROUP", "CREATE", "stream", "g", 0)
 	writes.Do(ctx, "XREADGROUP", "GROUP", "g", "ann", "STREAMS", "stream", ">")
 	if _, err := writes.Exec(ctx); err != nil {
