@@ -29,11 +29,6 @@ func (l *Summary) Gap() Gap {
 // HasWholeGap reports whether any record of the summarized copy may be wrong or missing, and not only the unread ones.
 func (l *Summary) HasWholeGap() bool { return l.Lost || l.NoQuorum || l.Unsettled }
 
-// SetGap is the inverse of [Summary.Gap], for a source that reads another backup.
-func (l *Summary) SetGap(g Gap) {
-	l.Lost, l.NoQuorum, l.Unsettled = g == GapLost, g == GapUnread, g == GapInconsistent
-}
-
 // Gaps lists the incomplete partitions of a backup by reason, in ascending order.
 type Gaps map[Gap][]int
 

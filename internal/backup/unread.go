@@ -102,11 +102,6 @@ type Partial struct {
 	KeptAt int64 `json:"kept_at,omitempty"`
 }
 
-// HasUnread reports whether the backup could not read the records of some n, if there were any, in a partition that it has read.
-func (m *Manifest) HasUnread() bool {
-	return slices.ContainsFunc(m.Parts, func(p Part) bool { return p.UnreadN != 0 })
-}
-
 // FindOldest returns the time before which the backup has every write of a bucket, apart from its gaps. In a fold, that may be
 // later than Time, which unread records of any bucket hold back.
 func (m *Manifest) FindOldest(name string) time.Time {
@@ -118,22 +113,18 @@ func (m *Manifest) FindOldest(name string) time.Time {
 	return m.ReadAt
 }
 
-// Kept describes how the unread records of a partition relate to the earlier backup.
+// Kept describes how the unread records of a partition relate to the earlier restore point.
 type Kept struct {
-	// Any means that some records come from that backup, because the snapshot lacks them.
+	// Any means that some records come from that point, because the snapshot lacks them. Only a follower sets it.
 	Any     bool
 	HasOwnN bool // see [Partial.HasOwnN]
-	// IsMixed means that some records may be older than in that backup, because they come from a minority of their replicas,
-	// or because that backup is damaged.
+	// IsMixed means that some records may be older than in that point, because they come from a minority of their replicas,
+	// or because that point is damaged.
 	IsMixed bool
 }
 
-// SetPartial completes the summary of a partition with unread records for a backup that builds on base, which may be nil.
+// SetPartial completes the summary of a partition whose unread records come from the restore point base, which may be nil.
 func (l *Summary) SetPartial(kept Kept, base *Manifest) {
-	if kept.Any && base != nil {
-		// Tombstones may have been collected since base was read. With the later round, a restore would revive their keys.
-		l.Reap = base.Parts[l.Partition].Reap
-	}
 	if l.HasWholeGap() {
 		return
 	}

@@ -62,15 +62,11 @@ type Update struct {
 	// stored holds, by partition, the sorted digests of the records that are in packs already. A digest covers the key too.
 	stored map[int][]uint64
 	parser *Reader
-	// unread holds, by partition, the records that stay although their leaves were read again.
-	unread    map[int]Unread
-	oldPacks  int    // the number of the previous backup's packs
-	inherited uint64 // the number of its usable entries; set by the first FindWants
 }
 
 // NewUpdate starts to build an index. It takes ownership of old, which may be empty.
 func NewUpdate(old *Versions) *Update {
-	return &Update{versions: old, replaced: make(map[int]*[merkle.Leaves]uint64), parser: NewReader(nil), oldPacks: len(old.packs)}
+	return &Update{versions: old, replaced: make(map[int]*[merkle.Leaves]uint64), parser: NewReader(nil)}
 }
 
 func (u *Update) isCurrent(partition int, key kv.Key, position uint64) bool {
@@ -82,12 +78,8 @@ func (u *Update) isCurrent(partition int, key kv.Key, position uint64) bool {
 // of the span, in order. If reading fails, call it again with newer summaries, after AddPack for every record that was written.
 func (u *Update) FindWants(summaries []Summary) (wants []Want, err error) {
 	v, trees := u.versions, make([]merkle.Tree, len(summaries))
-	isFirst := u.stored == nil
 	u.stored = make(map[int][]uint64)
 	err = v.VisitLatest(func(e Entry, position uint64) error {
-		if isFirst {
-			u.inherited++
-		}
 		p := v.space.Partition(e.Key)
 		if u.stored[p] == nil {
 			u.stored[p] = make([]uint64, 0, min(summaries[p-v.span.First].Tree.Count(), v.LastPosition()))
@@ -99,11 +91,10 @@ func (u *Update) FindWants(summaries []Summary) (wants []Want, err error) {
 	})
 	for i := range summaries {
 		p, leaves := summaries[i].Partition, trees[i].Diff(&summaries[i].Tree)
-		if len(leaves) == 0 {
+		if slices.Sort(u.stored[p]); len(leaves) == 0 {
 			continue
 		}
 		wants = append(wants, Want{Partition: p, Leaves: leaves, Snapshot: summaries[i].Snapshot})
-		slices.Sort(u.stored[p])
 		u.replaced[p] = cmp.Or(u.replaced[p], new([merkle.Leaves]uint64))
 		for _, leaf := range leaves {
 			u.replaced[p][leaf] = v.LastPosition()
@@ -112,12 +103,18 @@ func (u *Update) FindWants(summaries []Summary) (wants []Want, err error) {
 	return wants, err
 }
 
-// AddRecord adds r to the new index. r must belong to a Merkle leaf that FindWants has listed. AddRecord returns
+// HasRecord reports whether this version of a record was in a pack at the last call of FindWants.
+func (u *Update) HasRecord(key kv.Key, digest uint64) bool {
+	_, found := slices.BinarySearch(u.stored[u.versions.space.Partition(key)], digest)
+	return found
+}
+
+// AddRecord adds r to the new index. r must be unread, or belong to a Merkle leaf that FindWants has listed. AddRecord returns
 // true if the previous backup lacks this version of the record. The caller must then write r to the pack file
 // that it next passes to [Update.AddPack].
 func (u *Update) AddRecord(r Record) (write bool) {
 	v := u.versions
-	if _, found := slices.BinarySearch(u.stored[v.space.Partition(r.Key)], r.Digest); found {
+	if u.HasRecord(r.Key, r.Digest) {
 		v.AddVersion(r.Key, r.Digest)
 		return false
 	}
@@ -140,29 +137,10 @@ func (u *Update) outlineRecord(r Record) *Outline {
 // AddPack adds a pack file to the index. The file must hold the records written since the previous call.
 func (u *Update) AddPack(p Pack) { u.versions.AddPack(p) }
 
-// KeepUnread makes the new index keep the unread records that the snapshots lack, and describes them by partition. Call it last
-// before Finish, with the summaries of FindWants. baseRecords is the number of records that the previous backup has in the span.
-func (u *Update) KeepUnread(summaries []Summary, baseRecords uint64) (map[int]Kept, error) {
-	found := make(map[int]Kept)
-	u.unread = make(map[int]Unread)
-	for i := range summaries {
-		u.unread[summaries[i].Partition], found[summaries[i].Partition] = summaries[i].Unread, Kept{IsMixed: u.inherited != baseRecords}
-	}
-	return found, u.versions.VisitLatest(func(e Entry, position uint64) error {
-		if p := u.versions.space.Partition(e.Key); u.isUnread(p, e) {
-			k := found[p]
-			k.Any = k.Any || !u.isCurrent(p, e.Key, position)
-			k.HasOwnN = k.HasOwnN || !u.unread[p].HasBucket(e.Key.Bucket)
-			k.IsMixed = k.IsMixed || e.Pack >= u.oldPacks
-			found[p] = k
-		}
-		return nil
-	})
-}
-
-func (u *Update) isUnread(partition int, e Entry) bool {
-	n, _ := e.Replication()
-	return u.unread[partition].HasRecord(e.Key, n)
+// VisitEntries calls fn with the entries that the new index has so far. AddPack must have been called for every pack that was written.
+func (u *Update) VisitEntries(fn func(Entry)) error {
+	_, err := u.summarizeEntries(fn)
+	return err
 }
 
 // Finish writes the new index to w. It returns the span, without the index file's name and size, and the roots and counts of its
@@ -203,7 +181,7 @@ func (u *Update) summarizeEntries(fn func(Entry)) ([]Part, error) {
 	trees, previous := make([]merkle.Tree, len(parts)), kv.Key{}
 	err := v.VisitLatest(func(e Entry, position uint64) error {
 		p := v.space.Partition(e.Key)
-		if !u.isCurrent(p, e.Key, position) && !u.isUnread(p, e) {
+		if !u.isCurrent(p, e.Key, position) {
 			return nil
 		}
 		if e.Pack < 0 {

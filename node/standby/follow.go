@@ -90,7 +90,7 @@ func (l *loader) tryRoutes(ctx, reading context.Context, routes []*repository.Ro
 // step must already lead to a point that is as recent and as complete as the node's own.
 func (l *loader) chooseEntry(ctx context.Context, r *repository.Route) (repository.Position, error) {
 	m := l.mirror
-	if !m.isExact || len(r.Base.Gaps) <= len(m.at.Gaps) {
+	if !m.isExact || r.BaseGaps <= len(m.at.Gaps) {
 		return m.at, nil
 	}
 	gaps, err := l.tail.CountGaps(ctx, r)

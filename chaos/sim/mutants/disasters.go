@@ -16,7 +16,7 @@ func disasterBugs() []plantedBug {
 		plant("one bucket's gap stops the others", "a gap affects only the records that were not read", "1",
 			edit{repository + "capture.go", "d.summary.Unread.HasAllBuckets()", "d.summary.Unread.HasAnyBucket()"}),
 		plant("an incomplete backup hides later points", newest, "31",
-			edit{repository + "order.go", "o.isIncompleteBackup() && c.isSegment()", "false && c.isSegment()"}),
+			edit{repository + "order.go", "o.isIncompleteBackup && c.isSegment()", "false && c.isSegment()"}),
 		plant("the commands' clocks date the points", newest, "9",
 			edit{cluster + "clock.go", "if len(offsets) < needed {", "if len(offsets) < needed || true {"},
 			edit{repository + "order.go", "return lead > storeTolerance &&", "return false &&"}),

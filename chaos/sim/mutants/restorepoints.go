@@ -20,15 +20,15 @@ func restorePointBugs() []plantedBug {
 		},
 		{
 			name: "a backup drops unread records", breaks: kept,
-			pkg: repository, test: "TestBackupKeepsUnreadRecords", file: "internal/backup/update.go",
-			old: " && !u.isUnread(p, e) {",
-			new: " {",
+			pkg: repository, test: "TestBackupKeepsUnreadRecords", file: "internal/backup/repository/inherit.go",
+			old: "	return !found\n",
+			new: "	return false\n",
 		},
 		{
-			name: "a backup compacts packs with unread records", breaks: kept,
-			pkg: repository, test: "TestBackupKeepsUnreadRecords", file: "internal/backup/repository/create.go",
-			old: "if r.keepsPacks && r.isCompacting {",
-			new: "if false {",
+			name: "a backup hides the loss of unread records", breaks: kept,
+			pkg: repository, test: "TestLostUnreadRecordsAreGap", file: "internal/backup/repository/inherit.go",
+			old: "kept.HasOwnN || isDamaged ||",
+			new: "kept.HasOwnN ||",
 		},
 		{
 			name: "a restore point claims the writes of unread records", breaks: complete,

@@ -88,6 +88,7 @@ type creation struct {
 	packs    packListing
 	// foundLoss means that the base has lost a file, whose records this backup writes again.
 	foundLoss atomic.Bool
+	donors    donorList
 
 	mu             sync.Mutex
 	lastCheckpoint time.Time
@@ -97,6 +98,7 @@ type creation struct {
 // interrupted backup.
 func (v *Repository) Create(ctx context.Context, source Source, c CreateOptions) (*backup.Manifest, error) {
 	b := &creation{Repository: v, CreateOptions: c, source: source, lastCheckpoint: time.Now()}
+	defer b.donors.close()
 	if b.Now == nil {
 		b.Now = time.Now
 	}
@@ -201,24 +203,33 @@ func (b *creation) chooseBase(ctx context.Context) (resumes bool, err error) {
 	return true, b.checkCluster(interrupted)
 }
 
-// findParent sets b.Generation to the current generation, and returns its latest backup, or nil if it has none.
+// findParent sets b.Generation, and returns the latest backup of that generation, or nil if it has none.
+//
+// Release 0.6 records no generation. So if it has taken a backup since, that may have been the repair of the parent, or may itself
+// build on a damaged fold. Neither can be trusted, and a new generation begins.
 func (b *creation) findParent(ctx context.Context) (last *backup.Manifest, err error) {
 	if b.Generation, err = b.loadGeneration(ctx); err != nil {
 		return nil, err
 	}
-	if last, err = b.latestIntact(ctx, 0); err == nil {
-		if err := b.checkCluster(last); err != nil {
-			return nil, err
+	var otherCluster error
+	isFirst, mayBeRepaired := true, false
+	last, err = b.findLatest(ctx, func(m *backup.Manifest) bool {
+		if isFirst {
+			isFirst, otherCluster = false, b.checkCluster(m)
 		}
-		if last.Generation < b.Generation {
-			last, err = b.latestIntact(ctx, b.Generation)
-		}
-	}
+		mayBeRepaired = mayBeRepaired || (m.Generation == 0 && b.Generation > 0 && m.Chain == nil)
+		return otherCluster != nil || m.Generation >= b.Generation
+	})
 	switch {
-	case err == nil:
-		b.Generation = last.Generation
-	case !errors.Is(err, ErrNoBackup):
+	case otherCluster != nil:
+		return nil, otherCluster
+	case errors.Is(err, ErrNoBackup):
+	case err != nil:
 		return nil, fmt.Errorf("read the last backup: %w", err)
+	case mayBeRepaired:
+		last, b.Generation = nil, last.Generation+1
+	default:
+		b.Generation = last.Generation
 	}
 	return last, nil
 }
@@ -297,11 +308,7 @@ type spanReader struct {
 	span      backup.Span
 	spill     spillFile
 	summaries []backup.Summary // the latest summary of each partition in the span
-	// keepsPacks turns compaction off, which relies on reading the records of stale packs from the cluster again.
-	keepsPacks, isCompacting bool
 }
-
-var errCompacting = errors.New("the span has unread records, so its packs cannot be compacted")
 
 // readChanges reads all partitions of the span. If a node fails, only the unfinished partitions are read again, from
 // new snapshots. Otherwise a backup could never finish while nodes keep restarting.
@@ -347,10 +354,6 @@ func (r *spanReader) readSnapshots(ctx context.Context, partitions []int) error 
 	for i := range summaries {
 		r.summaries[summaries[i].Partition-r.span.First] = summaries[i]
 	}
-	r.keepsPacks = r.keepsPacks || slices.ContainsFunc(summaries, hasUnread)
-	if r.keepsPacks && r.isCompacting {
-		return errCompacting
-	}
 	if r.update == nil {
 		if isReusable, err := r.canReuseSpan(ctx, summaries); isReusable || err != nil {
 			return err
@@ -363,24 +366,27 @@ func (r *spanReader) readSnapshots(ctx context.Context, partitions []int) error 
 	if err != nil {
 		return err
 	}
-	err = r.source.Read(ctx, wants, func(record backup.Record) error {
-		if !r.update.AddRecord(record) {
-			return nil
-		}
-		r.mu.Lock()
-		r.NoteKey(record.Key)
-		r.mu.Unlock()
-		return r.addRecord(ctx, record)
-	})
-	if err != nil {
+	if err := r.source.Read(ctx, wants, func(record backup.Record) error { return r.storeRecord(ctx, record) }); err != nil {
 		return err
 	}
 	return r.flush(ctx)
 }
 
+// storeRecord adds a record to the new index, and to a pack unless the last backup has it.
+func (r *spanReader) storeRecord(ctx context.Context, record backup.Record) error {
+	if !r.update.AddRecord(record) {
+		return nil
+	}
+	r.mu.Lock()
+	r.NoteKey(record.Key)
+	r.mu.Unlock()
+	return r.addRecord(ctx, record)
+}
+
 // canReuseSpan reports whether the span is unchanged since the last backup, and still has its files.
 func (r *spanReader) canReuseSpan(ctx context.Context, summaries []backup.Summary) (bool, error) {
-	if !r.span.IsCounted(r.Time) || slices.ContainsFunc(summaries, func(l backup.Summary) bool { return !r.Parts[l.Partition].Matches(l) }) {
+	mayDiffer := func(l backup.Summary) bool { return hasUnread(l) || !r.Parts[l.Partition].Matches(l) }
+	if !r.span.IsCounted(r.Time) || slices.ContainsFunc(summaries, mayDiffer) {
 		return false, nil
 	}
 	return r.isSpanIntact(ctx, r.span)
@@ -393,11 +399,7 @@ func (r *spanReader) startUpdate(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if !r.keepsPacks {
-		stale := r.fold.findStalePacks(old)
-		old.DropPacks(stale)
-		r.isCompacting = len(stale) > 0
-	}
+	old.DropPacks(r.fold.findStalePacks(old))
 	lost := old.FindPacks(r.packs.lacksPack)
 	old.DropPacks(lost)
 	for _, name := range old.ListUnoutlinedPacks() {
@@ -429,12 +431,8 @@ func (b *creation) updateSpan(ctx context.Context, i int) error {
 	defer r.close()
 	defer r.spill.close()
 	err := r.readChanges(ctx)
-	if errors.Is(err, errCompacting) { // a replica has failed halfway
-		r.update, r.isCompacting = nil, false
-		err = r.readChanges(ctx)
-	}
 	if err == nil {
-		err = r.keepUnread()
+		err = r.inheritUnread(ctx, i)
 	}
 	if err != nil {
 		return err
@@ -451,24 +449,6 @@ func (b *creation) updateSpan(ctx context.Context, i int) error {
 }
 
 func hasUnread(l backup.Summary) bool { return l.Unread.N != 0 }
-
-// keepUnread keeps the last backup's version of each unread record that the snapshots lack, and notes that in the summaries.
-func (r *spanReader) keepUnread() (err error) {
-	var kept map[int]backup.Kept
-	if r.update != nil && r.keepsPacks {
-		var baseRecords uint64
-		for p := r.span.First; r.base != nil && p <= r.span.Last; p++ {
-			baseRecords += r.base.Parts[p].Records
-		}
-		kept, err = r.update.KeepUnread(r.summaries, baseRecords)
-	}
-	for i := range r.summaries {
-		if l := &r.summaries[i]; hasUnread(*l) {
-			l.SetPartial(kept[l.Partition], r.base)
-		}
-	}
-	return err
-}
 
 // storeIndex stores the span's new index, unless it is empty. It returns the manifest's entries for the span and its partitions.
 func (r *spanReader) storeIndex(ctx context.Context) (s backup.Span, parts []backup.Part, err error) {
@@ -521,6 +501,9 @@ func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Summary, 
 	for _, l := range summaries {
 		part := &b.Parts[l.Partition]
 		part.Reap, part.Gap, part.Partial = l.Reap, l.Gap(), l.Partial
+		if b.fold != nil { // the unread records of a point hold back its time instead
+			part.Gap = b.fold.manifest.Parts[l.Partition].Gap
+		}
 		for _, name := range l.Unreachable {
 			b.Unreachable[name]++
 		}

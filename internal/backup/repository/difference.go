@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sort"
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/kv"
@@ -60,8 +61,14 @@ func (t *Tail) openRoute(ctx context.Context, r *Route, from Position) (*backup.
 		return m, nil
 	}
 	segments, err := t.listNext(ctx, r.Base.Link)
-	last := slices.IndexFunc(segments, func(s segmentFile) bool { return s.locateEnd().Compare(from) >= 0 })
-	if last < 0 {
+	last := sort.Search(len(segments), func(i int) bool {
+		end := segments[i].locateEnd()
+		if err == nil && end.overlaps(from) {
+			end.ReadAt, err = t.repo.loadReadAt(ctx, end, m.Space())
+		}
+		return from.LeadsTo(end) || end.Compare(from) >= 0
+	})
+	if err != nil || last == len(segments) {
 		return nil, cmp.Or(err, fmt.Errorf("%w: a segment after backup %s is missing", backup.ErrDamaged, m.ID))
 	}
 	if m, err = t.repo.OpenPoint(ctx, newPoint(ListEntry{Manifest: m}, segments[:last+1])); err == nil {

@@ -36,14 +36,19 @@ type foldedSpan struct {
 	inBase   uint64           // the number of the former
 }
 
-// foldPoint stores a restore point as a backup, which has the position link in a chain. If link is nil, the backup is temporary.
-func (v *Repository) foldPoint(ctx context.Context, p Point, link *backup.Link) (*backup.Manifest, error) {
+func (v *Repository) newFold(p Point, link *backup.Link) *fold {
 	base := p.base
 	f := &fold{repo: v, point: p, replaced: make(map[int]*[merkle.Leaves]uint64), manifest: backup.Manifest{
 		Time: p.Oldest, Ended: p.Ended, Chain: link, Cluster: base.Cluster, Release: base.Release, Parts: slices.Clone(base.Parts),
-		Unreachable: base.Unreachable, Records: base.Records, ReadAt: base.ReadAt, Generation: base.Generation,
+		Unreachable: base.Unreachable, Records: base.Records, ReadAt: base.ReadAt, Generation: base.Generation, Assessed: base.Assessed,
 	}}
 	f.manifest.SetCatalog(base.Catalog())
+	return f
+}
+
+// foldPoint stores a restore point as a backup, which has the position link in a chain. If link is nil, the backup is temporary.
+func (v *Repository) foldPoint(ctx context.Context, p Point, link *backup.Link) (*backup.Manifest, error) {
+	f := v.newFold(p, link)
 	err := f.divideSpans(ctx)
 	if err == nil && link != nil {
 		f.packs, err = v.listPacks(ctx)
@@ -51,14 +56,11 @@ func (v *Repository) foldPoint(ctx context.Context, p Point, link *backup.Link) 
 	if err != nil {
 		return nil, err
 	}
-	if f.spool, err = newSpool(len(f.open)); err != nil {
+	if _, err := f.splitSegments(ctx); err != nil {
 		return nil, err
 	}
 	defer f.spool.file.Close()
-	if err := f.splitSegments(ctx); err != nil {
-		return nil, err
-	}
-	m, err := v.Create(ctx, f, CreateOptions{Manifest: f.manifest, Space: base.Space(), Done: func(int) {}, fold: f})
+	m, err := v.Create(ctx, f, CreateOptions{Manifest: f.manifest, Space: p.base.Space(), Done: func(int) {}, fold: f})
 	if err != nil {
 		return nil, err
 	}
@@ -95,7 +97,16 @@ func (s segmentFile) checkPredecessor(content *backup.Segment, previous backup.L
 	return nil
 }
 
-func (f *fold) splitSegments(ctx context.Context) error {
+// splitSegments fills a new spool, which the caller must close unless there is an error. It returns how many segments it has read.
+func (f *fold) splitSegments(ctx context.Context) (read int, failure error) {
+	if f.spool, failure = newSpool(len(f.manifest.Spans)); failure != nil {
+		return 0, failure
+	}
+	defer func() {
+		if failure != nil {
+			f.spool.file.Close()
+		}
+	}()
 	previous := f.point.base.Chain
 	for file, err := range f.repo.loadSegments(ctx, f.point.segments) {
 		if err == nil {
@@ -107,11 +118,11 @@ func (f *fold) splitSegments(ctx context.Context) error {
 			})
 		}
 		if err != nil {
-			return file.explainError(err)
+			return read, file.explainError(err)
 		}
-		previous = &file.Link
+		previous, read = &file.Link, read+1
 	}
-	return f.spool.flush()
+	return read, f.spool.flush()
 }
 
 func (f *fold) splitSegment(ctx context.Context, s *backup.Segment, records *backup.Reader) error {
@@ -197,7 +208,6 @@ func (f *fold) summarizeSpan(span foldedSpan, partitions []int) ([]backup.Summar
 			return nil, fmt.Errorf("%w: backup %s and its segments lack records of partition %d", backup.ErrDamaged, f.point.base.ID, p)
 		}
 		l.Partition, l.Reap, l.Partial = p, part.Reap, part.Partial
-		l.SetGap(part.Gap)
 	}
 	return summaries, nil
 }

@@ -132,7 +132,8 @@ func isChainBroken(err error) bool { return IsLost(err) || errors.Is(err, errPru
 
 // beginChain stores the first backup of a new chain. If the repository's latest data is in a chain, that needs no read of the cluster.
 func (v *Repository) beginChain(ctx context.Context, o FollowOptions) (*backup.Manifest, error) {
-	if _, err := v.latestIntact(ctx, 0); err != nil && !errors.Is(err, ErrNoBackup) { // detects a key that does not fit the repository
+	_, err := v.findLatest(ctx, func(*backup.Manifest) bool { return true })
+	if err != nil && !errors.Is(err, ErrNoBackup) { // detects a key that does not fit the repository
 		return nil, err
 	}
 	generation, err := v.loadGeneration(ctx)

@@ -103,8 +103,8 @@ func (f *followed) startFollower() {
 			Source: f, Cluster: f.id, Every: f.every, OnBackup: func(*backup.Manifest) {}, OnError: func(err error) { f.t.Log(err) },
 			OnPoint: func(p repository.PointReport) { f.withLock(func() { f.points = append(f.points, p) }) },
 			CreateBackup: func(ctx context.Context, chain *backup.Link, full bool) (*backup.Manifest, error) {
-				f.withLock(func() { f.creates++ })
 				o := f.creation()
+				f.withLock(func() { f.creates++; o.SetCatalog(f.catalog) })
 				o.Time, o.Chain, o.Full = time.Now(), chain, full
 				return repo.Create(ctx, f.cluster, o)
 			},

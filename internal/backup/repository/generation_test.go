@@ -21,6 +21,7 @@ func (f *followed) createNow(adjust func(*repository.CreateOptions)) *backup.Man
 	f.t.Helper()
 	o := f.creation()
 	o.Time = time.Now()
+	o.SetCatalog(f.catalog)
 	adjust(&o)
 	m, err := f.repo.Create(f.t.Context(), f.cluster, o)
 	f.mustSucceed(err)
@@ -138,5 +139,51 @@ func TestFollowerOutlastsFailedRepair(t *testing.T) {
 		advanceTime(time.Minute)
 		f.withLock(func() { f.fail = nil })
 		f.checkMoments(f.awaitPoint())
+	})
+}
+
+// The follower stores points while the repair runs, and then fails.
+func TestLatestSkipsDamagedChainAfterRepair(t *testing.T) {
+	for _, isDamaged := range []bool{false, true} {
+		runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
+			started := time.Now()
+			if f.awaitPoint(); isDamaged {
+				f.zeroPack()
+			}
+			f.mustSucceed(f.stop())
+			repair := f.createNow(func(o *repository.CreateOptions) { o.Full, o.Time = true, started })
+			p, skipped, err := f.repo.SelectPoint(t.Context(), f.loadHistory(), repository.EndOfTime)
+			if err != nil || (p.Base().ID == repair.ID) != isDamaged || (skipped != nil) != isDamaged {
+				t.Errorf("damaged: %v, but the latest point builds on %s, and the repair is %s: %v", isDamaged, p.Base().ID, repair.ID, err)
+			}
+		})
+	}
+}
+
+func TestRepairByRelease06Lasts(t *testing.T) {
+	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
+		f.mustSucceed(f.stop())
+		f.createNow(inFull)
+		for _, pack := range f.listFiles("packs/") {
+			f.mustSucceed(f.repo.Put(t.Context(), pack.Name, make([]byte, pack.Size)))
+		}
+		// The first backup of another repository has no generation either.
+		time.Sleep(time.Minute)
+		damaged, other := f.repo, &repository.Repository{Backend: repository.Dir(t.TempDir()), Key: f.repo.Key}
+		f.repo = other
+		f.createNow(incrementally)
+		for _, dir := range []string{"packs/", "index/", "backups/"} {
+			files, err := other.Backend.List(t.Context(), dir)
+			f.mustSucceed(err)
+			for _, file := range files {
+				data, err := other.Get(t.Context(), file.Name)
+				f.mustSucceed(errors.Join(err, damaged.Put(t.Context(), file.Name, data)))
+			}
+		}
+		f.repo = damaged
+		f.checkWhole(f.createNow(incrementally))
+		if m := f.createNow(incrementally); m.New != 0 {
+			t.Errorf("the next backup has written %d bytes again", m.New)
+		}
 	})
 }

@@ -43,8 +43,72 @@ func (v *Repository) LoadHistory(ctx context.Context) (h History, err error) {
 	if h.chains, err = v.listSegments(ctx, ""); err != nil {
 		return h, err
 	}
-	h.Backups, err = v.List(ctx)
-	return h, err
+	if h.Backups, err = v.List(ctx); err != nil {
+		return h, err
+	}
+	return h, v.loadReadTimes(ctx, h, EndOfTime)
+}
+
+// loadReadTimes prepares h for [History.FindPoint] with the given time. It reads the segments whose names leave the order open.
+func (v *Repository) loadReadTimes(ctx context.Context, h History, at time.Time) error {
+	points, _ := h.listCandidates(at)
+	if len(points) == 0 {
+		return nil
+	}
+	newest := slices.MaxFunc(points, func(a, b Point) int { return a.Oldest.Compare(b.Oldest) })
+	var ends []*segmentFile
+	for _, p := range points {
+		if n := len(p.segments); n > 0 {
+			ends = append(ends, &p.segments[n-1])
+		}
+	}
+	for _, chain := range slices.Sorted(maps.Keys(h.chains)) { // also those to which no backup leads
+		if n := countEnded(h.chains[chain], at); n > 0 {
+			ends = append(ends, &h.chains[chain][n-1])
+		}
+	}
+	for _, s := range ends {
+		isRival := func(p Point) bool { return p.last.Link.Chain != s.Chain && p.last.overlaps(s.locateEnd()) }
+		if !s.readAt.IsZero() || newest.Oldest.Sub(s.ended) > recentAge || !slices.ContainsFunc(points, isRival) {
+			continue
+		}
+		readAt, err := v.loadReadAt(ctx, s.locateEnd(), newest.base.Space())
+		if err != nil {
+			return err
+		}
+		s.readAt = cmp.Or(readAt, s.oldest)
+	}
+	return nil
+}
+
+// SelectPoint is like [History.FindPoint], for a point that is to be restored.
+//
+// Until a follower has started over after a repair, its damaged chain is a little newer than the repair. So the latest point is
+// verified if a later generation has just replaced it. If it is damaged, SelectPoint returns it as "skipped".
+func (v *Repository) SelectPoint(ctx context.Context, h History, at time.Time) (p Point, skipped *Point, _ error) {
+	if err := v.loadReadTimes(ctx, h, at); err != nil {
+		return p, nil, err
+	}
+	p, found := h.FindPoint(at)
+	if !found {
+		return p, nil, ErrNoBackup
+	}
+	h.Backups = slices.DeleteFunc(slices.Clone(h.Backups), func(b ListEntry) bool { return b.Err != nil || b.Generation <= p.base.Generation })
+	repair, found := h.FindPoint(at)
+	if !found || !at.Equal(EndOfTime) || p.Ended.Sub(repair.Ended) > MaxPointAge {
+		return p, nil, nil
+	}
+	scratch := &Repository{Backend: struct{ Backend }{v.Backend}, Key: v.Key} // hides the open points of v from ClosePoints
+	defer scratch.ClosePoints()
+	m, err := scratch.OpenPoint(ctx, p)
+	var lost []Failure
+	if err == nil {
+		lost, err = scratch.Verify(ctx, m, func(int) {})
+	}
+	if IsLost(err) || len(lost) > 0 {
+		return repair, &p, nil
+	}
+	return p, nil, err
 }
 
 // CheckKey returns an error if a backup cannot be read without another key.
@@ -74,8 +138,12 @@ func (h History) findSuccessors(m *backup.Manifest) []segmentFile {
 
 func newPoint(b ListEntry, segments []segmentFile) Point {
 	p := Point{Oldest: b.Time, Ended: cmp.Or(b.Ended, b.stored), base: b.Manifest, segments: segments}
+	p.last.Position = Position{Link: *cmp.Or(b.Chain, &backup.Link{File: b.File}), Oldest: p.Oldest, Ended: p.Ended, ReadAt: b.ReadAt}
 	if n := len(segments); n > 0 {
 		p.Oldest, p.Ended = segments[n-1].oldest, segments[n-1].ended
+		p.last = contender{Position: segments[n-1].locateEnd(), stored: segments[n-1].stored}
+	} else if b.Chain == nil { // a fold is stored long after it ends
+		p.last.stored, p.last.isIncompleteBackup = b.stored, len(b.Gaps()) > 0
 	}
 	return p
 }
@@ -92,7 +160,7 @@ func (h History) FindPoint(at time.Time) (best Point, found bool) {
 		points = slices.DeleteFunc(points, func(p Point) bool { return ranking.isOutranked(p.last.Link) })
 	}
 	for _, p := range points {
-		if cmp.Or(p.compareTimes(best), cmp.Compare(len(best.segments), len(p.segments))) >= 0 {
+		if cmp.Or(p.last.Compare(best.last.Position), cmp.Compare(len(best.segments), len(p.segments))) >= 0 {
 			best, found = p, true
 		}
 	}
@@ -111,13 +179,6 @@ func (h History) listCandidates(at time.Time) (points []Point, _ Ranking) {
 		if p.Ended.After(at) {
 			continue
 		}
-		p.last = contender{Position: Position{Link: *cmp.Or(b.Chain, &backup.Link{File: b.File}), Oldest: p.Oldest, Ended: p.Ended}}
-		if n := len(p.segments); n > 0 {
-			p.last = contender{Position: p.segments[n-1].locateEnd(), stored: p.segments[n-1].stored}
-		} else if b.Chain == nil { // a fold is stored long after it ends
-			p.last.stored, p.last.Gaps = b.stored, slices.Concat(slices.Collect(maps.Values(b.Gaps()))...)
-			p.last.hasUnread = b.HasUnread()
-		}
 		points = append(points, p)
 		if tip, found := tips[nameRun(p.last.Link)]; !found || p.last.Link.Number > tip.Link.Number {
 			tips[nameRun(p.last.Link)] = p.last
@@ -135,11 +196,6 @@ func (h History) CheckClocks(now time.Time) error {
 	latest, _ := h.FindPoint(EndOfTime)
 	furthest := slices.MaxFunc(points, func(a, b Point) int { return a.Ended.Compare(b.Ended) })
 	return cmp.Or(ranking.CheckNewest(latest.last.Position), CheckNotFuture(furthest.Ended, now))
-}
-
-// compareTimes orders points by how recent their data is. The name of a segment has only milliseconds.
-func (p Point) compareTimes(o Point) int {
-	return cmp.Or(cmp.Compare(p.Oldest.UnixMilli(), o.Oldest.UnixMilli()), p.Ended.Compare(o.Ended))
 }
 
 func countEnded(segments []segmentFile, at time.Time) int {
@@ -177,7 +233,7 @@ func (h History) checkLaterSegments(p Point, at time.Time) error {
 	points, _ := h.listCandidates(at)
 	for _, segments := range h.chains {
 		n := countEnded(segments, at)
-		if n == 0 || p.compareTimes(Point{Oldest: segments[n-1].oldest, Ended: segments[n-1].ended}) >= 0 {
+		if n == 0 || p.last.Compare(segments[n-1].locateEnd()) >= 0 {
 			continue
 		}
 		if !slices.ContainsFunc(points, func(o Point) bool { return segments[n-1].locateEnd().LeadsTo(o.last.Position) }) {

@@ -13,7 +13,10 @@ import (
 )
 
 // This file decides which restore point is the newest. A run is one chain, or one backup outside any chain. Segment numbers order
-// the points of a run, and times order the runs. Three rules keep those times comparable:
+// the points of a run. Among the runs, the point that has read the cluster last is the newest: see [Position.ReadAt]. Unread records do
+// not count for that, because each new run inherits them from the newest point: see inherit.go.
+//
+// Three rules keep the times of the runs comparable:
 //
 //  1. Writers read the cluster's clock, and not their own: see [CreateOptions.Now].
 //  2. That clock is imprecise, and steps when a node fails whose clock differs. So a backup, and a follower's last point, is never
@@ -46,7 +49,36 @@ func (v *Repository) ChooseStart(ctx context.Context, now func() time.Time) (tim
 // HasPointAfter reports whether a follower has stored more recent data than the backup m has.
 func (v *Repository) HasPointAfter(ctx context.Context, m *backup.Manifest) (bool, error) {
 	ends, err := v.listRecentEnds(ctx)
-	return slices.ContainsFunc(ends, func(p Position) bool { return p.Link.Number > 0 && p.Oldest.After(m.Time) }), err
+	return slices.ContainsFunc(ends, func(p Position) bool {
+		return p.Link.Number > 0 && (p.Oldest.After(m.Time) || p.Ended.After(cmp.Or(m.Ended, m.Time)))
+	}), err
+}
+
+// HasFollowerSince reports whether a follower has stored a restore point after the given time.
+func (v *Repository) HasFollowerSince(ctx context.Context, since time.Time) (bool, error) {
+	ends, err := v.listRecentEnds(ctx)
+	return slices.ContainsFunc(ends, func(p Position) bool { return p.Link.Number > 0 && p.Ended.After(since) }), err
+}
+
+// overlaps reports whether the order of two points can depend on [Position.ReadAt], which the name of a segment does not show.
+func (p Position) overlaps(o Position) bool {
+	return p.Link != o.Link && !p.Oldest.After(o.Ended) && !o.Oldest.After(p.Ended)
+}
+
+// loadReadAt returns [Position.ReadAt] for the point of a segment. If the file cannot be decoded, it assumes the latest possible time,
+// so that the damage is reported and does not silently select an older point.
+func (v *Repository) loadReadAt(ctx context.Context, p Position, space backup.Space) (readAt time.Time, _ error) {
+	data, err := v.loadFile(ctx, p.Link.File)
+	if err == nil {
+		err = expandSegment(data, space, func(s *backup.Segment, _ *backup.Reader) error {
+			readAt = s.ReadAt
+			return nil
+		})
+	}
+	if IsLost(err) || IsUsageError(err) {
+		return p.Ended, nil
+	}
+	return readAt, err
 }
 
 // listRecentEnds returns the recent backups, and the last segments of their chains. It lists only the segments that are not folded.
@@ -112,8 +144,8 @@ type contender struct {
 	Position
 
 	stored time.Time // when its last file was stored, by the store's clock; zero if that is unknown
-	// hasUnread marks a backup that could not read the records of some n, whether or not it knew of any.
-	hasUnread bool
+	// isIncompleteBackup marks a backup outside any chain that has a gap.
+	isIncompleteBackup bool
 }
 
 // nameRun returns a name that all points of a run share.
@@ -131,8 +163,8 @@ func (c contender) measureLead() time.Duration {
 
 // outranks reports whether c is the better point, although the times of o are later. There are two cases.
 //
-// An incomplete backup is dated as if it had read all partitions. A follower in the same outage keeps the earlier state and time of
-// the unread ones, so all its further points would rank below the backup.
+// An incomplete backup is dated as if it had read all partitions. A follower in the same outage keeps the earlier time of a partition
+// of which it can read nothing, so all its further points would rank below the backup.
 //
 // A writer's clock was fast:
 //
@@ -146,27 +178,23 @@ func (c contender) outranks(o contender) bool {
 	switch {
 	case nameRun(c.Link) == nameRun(o.Link), c.Compare(o.Position) > 0:
 		return false
-	case o.isIncompleteBackup() && c.isSegment() && c.Ended.After(o.Oldest):
+	case o.isIncompleteBackup && c.isSegment() && c.Ended.After(o.findReadTime()):
 		return true
-	case o.hasUnread && c.isSegment() && c.Ended.After(o.Ended) && c.Ended.Sub(c.Oldest) > lateAfter:
-		return true // only the follower has seen the keys with a request's own n, so the backup has taken itself for complete
-	case c.stored.IsZero(), c.isIncompleteBackup():
+	case c.stored.IsZero(), c.isIncompleteBackup:
 		return false
 	}
 	lead := o.measureLead() - max(0, c.measureLead())
-	return lead > storeTolerance && c.Oldest.After(o.Oldest.Add(-lead))
+	return lead > storeTolerance && c.findReadTime().After(o.findReadTime().Add(-lead))
 }
-
-func (c contender) isIncompleteBackup() bool { return c.Link.Chain == "" && len(c.Gaps) > 0 }
 
 // mayFollow reports whether c began after o by the store's clock, although its times are earlier. Either its writer's clock was
 // slow, or its file was copied later. The repository does not show which.
 func (c contender) mayFollow(o contender) bool {
-	if c.stored.IsZero() || o.stored.IsZero() || c.isIncompleteBackup() || nameRun(c.Link) == nameRun(o.Link) {
+	if c.stored.IsZero() || o.stored.IsZero() || c.isIncompleteBackup || nameRun(c.Link) == nameRun(o.Link) {
 		return false
 	}
 	isOriginal := o.measureLead() > -storeTolerance // in a copied repository, no file is
-	later := c.Oldest.Add(-c.measureLead()).Sub(o.Oldest.Add(-o.measureLead()))
+	later := c.findReadTime().Add(-c.measureLead()).Sub(o.findReadTime().Add(-o.measureLead()))
 	return isOriginal && c.Compare(o.Position) < 0 && later > storeTolerance
 }
 
@@ -202,7 +230,8 @@ func (r Ranking) isOutranked(l backup.Link) bool {
 // CorrectTimes dates a position before any point that outranks it, so that [Position.Compare] prefers that point.
 func (r Ranking) CorrectTimes(p Position) Position {
 	if better, found := r.outranked[nameRun(p.Link)]; found && p.Compare(better) >= 0 {
-		p.Oldest = better.Oldest.Add(-time.Millisecond)
+		p.ReadAt = better.findReadTime().Add(-time.Millisecond)
+		p.Oldest = slices.MinFunc([]time.Time{p.Oldest, p.ReadAt}, time.Time.Compare)
 	}
 	return p
 }

@@ -288,8 +288,8 @@ func (v *Repository) listManifests(ctx context.Context) ([]File, error) {
 	return all, err
 }
 
-// latestIntact returns the latest undamaged manifest of at least the given generation.
-func (v *Repository) latestIntact(ctx context.Context, generation uint64) (*backup.Manifest, error) {
+// findLatest returns the latest undamaged manifest that matches.
+func (v *Repository) findLatest(ctx context.Context, matches func(*backup.Manifest) bool) (*backup.Manifest, error) {
 	all, err := v.listManifests(ctx)
 	if err != nil {
 		return nil, err
@@ -298,7 +298,7 @@ func (v *Repository) latestIntact(ctx context.Context, generation uint64) (*back
 		if v.Key != nil && !strings.HasSuffix(f.Name, encryptedSuffix) {
 			return nil, ErrPlain
 		}
-		if m, err := v.loadManifest(ctx, f.Name); !IsLost(err) && (err != nil || m.Generation >= generation) {
+		if m, err := v.loadManifest(ctx, f.Name); !IsLost(err) && (err != nil || matches(m)) {
 			return m, err
 		}
 	}

@@ -22,11 +22,12 @@ const (
 // segmentsPerLoad is the number of segments that are downloaded concurrently. A day has about 17,000, so the store's latency matters.
 const segmentsPerLoad = 16
 
-// segmentFile is a stored segment. A listing yields all these fields, so that listing and pruning download no segment.
+// segmentFile is a stored segment. A listing yields all fields but readAt, so that listing and pruning download hardly any segment.
 type segmentFile struct {
 	backup.Link
 
 	oldest, ended time.Time
+	readAt        time.Time // see [Position.ReadAt]; zero until it is loaded
 	size          int64
 	stored        time.Time // by the store's clock
 }

@@ -106,7 +106,7 @@ func (t *Tail) applySegment(ctx context.Context, at *Position, file loadedSegmen
 		if err := file.checkPredecessor(s, at.Link); err != nil {
 			return err
 		}
-		at.Link, at.Oldest, at.Ended, at.Records = file.Link, file.oldest, file.ended, s.Records
+		at.Link, at.Oldest, at.Ended, at.ReadAt, at.Records = file.Link, file.oldest, file.ended, s.ReadAt, s.Records
 		at.Gaps = slices.DeleteFunc(slices.Clone(at.Gaps), func(p int) bool {
 			return slices.ContainsFunc(s.Changes, func(c backup.PartChange) bool { return c.Partition == p && c.Gap == "" })
 		})

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/bucket"
 )
 
 // Position identifies a restore point, even after a fold has replaced the backup on which it builds.
@@ -22,13 +23,18 @@ type Position struct {
 	Oldest  time.Time   `json:"oldest"`
 	Ended   time.Time   `json:"time"`
 	Records uint64      `json:"records"`
+	// ReadAt is set if unread records hold back Oldest. All other records have every write that was acknowledged before it.
+	ReadAt time.Time `json:"read_at,omitzero"`
 	// Gaps lists the partitions that are lost, unread or inconsistent.
 	Gaps []int `json:"incomplete_partitions,omitempty"`
 }
 
-// Compare orders positions by how recent their data is, according to their times. A [Ranking] lists the exceptions.
+func (p Position) findReadTime() time.Time { return cmp.Or(p.ReadAt, p.Oldest) }
+
+// Compare orders positions by when they have read the cluster. A [Ranking] lists the exceptions.
 func (p Position) Compare(o Position) int {
-	return Point{Oldest: p.Oldest, Ended: p.Ended}.compareTimes(Point{Oldest: o.Oldest, Ended: o.Ended})
+	// The name of a segment has only milliseconds.
+	return cmp.Or(cmp.Compare(p.findReadTime().UnixMilli(), o.findReadTime().UnixMilli()), p.Ended.Compare(o.Ended))
 }
 
 // LeadsTo reports whether o is p, or follows it in the same chain.
@@ -39,11 +45,11 @@ func (p Position) LeadsTo(o Position) bool {
 func locateBackup(file string, m *backup.Manifest) Position {
 	p := Position{
 		Cluster: m.Cluster, Partitions: m.Space(), Link: *cmp.Or(m.Chain, &backup.Link{File: file}),
-		Oldest: m.Time, Ended: cmp.Or(m.Ended, m.Time), Records: m.Records,
+		Oldest: m.Time, Ended: cmp.Or(m.Ended, m.Time), Records: m.Records, ReadAt: m.ReadAt,
 	}
 	for i, part := range m.Parts {
 		if kept := time.UnixMilli(part.KeptAt).UTC(); part.KeptAt != 0 { // like a lagging partition, it is complete for an earlier time
-			p.Oldest = slices.MinFunc([]time.Time{p.Oldest, kept}, time.Time.Compare)
+			p.Oldest, p.ReadAt = slices.MinFunc([]time.Time{p.Oldest, kept}, time.Time.Compare), cmp.Or(m.ReadAt, m.Time)
 		} else if part.Gap != "" || m.MayLackRecords(i) {
 			p.Gaps = append(p.Gaps, i)
 		}
@@ -52,7 +58,7 @@ func locateBackup(file string, m *backup.Manifest) Position {
 }
 
 func (s segmentFile) locateEnd() Position {
-	return Position{Link: s.Link, Oldest: s.oldest, Ended: s.ended}
+	return Position{Link: s.Link, Oldest: s.oldest, Ended: s.ended, ReadAt: s.readAt}
 }
 
 // Route is a backup, and the last restore point that its chain seems to lead to. Tip has only a link and times, which come from the
@@ -60,11 +66,13 @@ func (s segmentFile) locateEnd() Position {
 type Route struct {
 	Base, Tip Position
 	HasTokens bool // whether the backup has an access table
+	// BaseGaps is what [Tail.CountGaps] would return for Base.
+	BaseGaps int
 
 	manifest    string
 	stored      time.Time
 	isUndoPoint bool
-	hasUnread   bool
+	hasGaps     bool
 	examined    Position // how far CountGaps has read
 }
 
@@ -76,6 +84,7 @@ type Tail struct {
 	routes  map[string]*Route // by manifest file
 	ends    map[string]chainEnd
 	stored  map[string]time.Time // when the last segment of each chain was stored, by file
+	readAt  map[string]time.Time // the same for [Position.ReadAt], if it was needed
 	ranking Ranking
 }
 
@@ -136,10 +145,14 @@ func (t *Tail) loadRoute(ctx context.Context, file string, stored time.Time) (*R
 		if err != nil {
 			return nil, err
 		}
-		base := locateBackup(file, m)
+		base, examined := locateBackup(file, m), locateBackup(file, m)
+		factors := m.ParseFactors()
+		examined.Gaps = slices.DeleteFunc(examined.Gaps, func(p int) bool {
+			return m.Parts[p].UnreadN != 0 && m.Parts[p].UnreadN&factors.Default == 0 && m.Parts[p].UnreadN < bucket.FactorsOf(3)
+		})
 		t.routes[file] = &Route{
-			Base: base, Tip: base, HasTokens: len(m.Access) > 0, manifest: file, stored: stored, isUndoPoint: m.IsUndoPoint, examined: base,
-			hasUnread: m.HasUnread(),
+			Base: base, Tip: base, HasTokens: len(m.Access) > 0, manifest: file, stored: stored, isUndoPoint: m.IsUndoPoint, examined: examined,
+			hasGaps: len(m.Gaps()) > 0, BaseGaps: len(examined.Gaps),
 		}
 		t.noteEnd(base)
 	}
@@ -171,6 +184,9 @@ func (t *Tail) FindRoutes(ctx context.Context, at Position) ([]*Route, error) {
 	newest := routes[0].Base.Cluster
 	cluster := cmp.Or(at.Cluster, newest)
 	routes = slices.DeleteFunc(routes, func(r *Route) bool { return r.Base.Cluster != cluster })
+	if err := t.loadReadTimes(ctx, routes, at); err != nil {
+		return nil, err
+	}
 	if err := t.rankRoutes(ctx, routes); err != nil {
 		return nil, err
 	}
@@ -191,6 +207,30 @@ func (t *Tail) FindRoutes(ctx context.Context, at Position) ([]*Route, error) {
 // Ranking returns the ranking by which FindRoutes last omitted routes.
 func (t *Tail) Ranking() Ranking { return t.ranking }
 
+// loadReadTimes completes the tips whose names do not show how they compare with the other tips, or with a position.
+func (t *Tail) loadReadTimes(ctx context.Context, routes []*Route, at Position) error {
+	loaded := make(map[string]time.Time)
+	for _, r := range routes {
+		file, isRival := r.Tip.Link.File, func(o *Route) bool { return r.Tip.overlaps(o.Tip) }
+		if r.Tip.Link == r.Base.Link || (!r.Tip.overlaps(at) && !slices.ContainsFunc(routes, isRival)) {
+			continue
+		}
+		readAt, isKnown := loaded[file]
+		if !isKnown {
+			readAt, isKnown = t.readAt[file]
+		}
+		if !isKnown {
+			var err error
+			if readAt, err = t.repo.loadReadAt(ctx, r.Tip, r.Base.Partitions); err != nil {
+				return err
+			}
+		}
+		r.Tip.ReadAt, loaded[file] = readAt, readAt
+	}
+	t.readAt = loaded
+	return nil
+}
+
 func (t *Tail) rankRoutes(ctx context.Context, routes []*Route) error {
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
@@ -198,7 +238,7 @@ func (t *Tail) rankRoutes(ctx context.Context, routes []*Route) error {
 	for _, r := range routes {
 		tips[nameRun(r.Tip.Link)] = contender{Position: r.Tip}
 		if r.Tip.Link.Chain == "" {
-			tips[r.manifest] = contender{r.Tip, r.stored, r.hasUnread}
+			tips[r.manifest] = contender{r.Tip, r.stored, r.hasGaps}
 		}
 	}
 	for _, run := range slices.Sorted(maps.Keys(tips)) {
@@ -261,7 +301,8 @@ func (t *Tail) collectTips() map[string]Position {
 
 var errNoGaps = errors.New("the restore point is complete")
 
-// CountGaps returns the number of partitions that are still incomplete at a route's tip.
+// CountGaps returns the number of partitions that are still incomplete at a route's tip. A gap does not count if it affects only records
+// with fewer than three replicas, and fewer than the default. One failed node causes that, and must not stop all other records.
 func (t *Tail) CountGaps(ctx context.Context, r *Route) (int, error) {
 	if len(r.examined.Gaps) == 0 {
 		return 0, nil

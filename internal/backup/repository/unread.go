@@ -144,11 +144,15 @@ func (d *delta) advancePart(earlier *followedPart) followedPart {
 		began: d.began, readAt: d.began,
 	}
 	if kept.Any {
-		next.reap = earlier.reap // see [backup.Summary.SetPartial]
+		next.reap = earlier.reap // see [inheritance.inheritRecord]
+	}
+	hadGap := earlier.gap != "" && earlier.partial.KeptAt == 0 // the unread records were not complete at the earlier time either
+	if hadGap && earlier.partial.HasOwnN && l.Unread.N&earlier.partial.UnreadN != 0 {
+		next.gap, next.partial.HasOwnN = backup.GapUnread, true // the repository has lost records, and they are still unread
 	}
 	if d.isPartial() {
 		next.began = earlier.began
-		if earlier.gap != "" && earlier.partial.KeptAt == 0 { // the unread records were not complete at that time either
+		if hadGap {
 			next.gap = backup.GapUnread
 		}
 	}

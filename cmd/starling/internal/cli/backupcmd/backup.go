@@ -93,6 +93,9 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return base.ExplainRefusal(ctx, err)
 	}
+	if c.Full {
+		noteFollower(ctx, env, v, m)
+	}
 	return c.printResult(ctx, env, v, m)
 }
 

@@ -2,6 +2,7 @@ package backupcmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strconv"
 	"strings"
@@ -60,9 +61,15 @@ func (f backupIDFlag) openPoint(ctx context.Context, env *base.Env, v *repositor
 	if err != nil {
 		return nil, err
 	}
-	p, found := history.FindPoint(at)
-	if !found {
-		return nil, fmt.Errorf("%w or restore point for --at %s in %v: see starling backup list", repository.ErrNoBackup, f.At, v)
+	p, skipped, err := v.SelectPoint(ctx, history, at)
+	switch {
+	case errors.Is(err, repository.ErrNoBackup):
+		return nil, fmt.Errorf("%w or restore point for --at %s in %v: see starling backup list", err, f.At, v)
+	case err != nil:
+		return nil, err
+	case skipped != nil:
+		base.Printf(env.Stderr, "warning: skipped a later restore point, which is damaged: --at %s selects its intact keys\n",
+			skipped.Ended.UTC().Format(time.RFC3339Nano))
 	}
 	base.Printf(env.Stderr, "restore point %s has every write before %s\n", formatRestorable(p.Ended), p.Oldest.UTC().Format(time.RFC3339))
 	warnOfClocks(env, history)
@@ -99,6 +106,14 @@ func (f backupIDFlag) openChecked(
 func warnOfClocks(env *base.Env, history repository.History) {
 	if err := history.CheckClocks(env.Now()); err != nil {
 		base.Printf(env.Stderr, "warning: %v\n", err)
+	}
+}
+
+// noteFollower says what a full backup means for a running follower, whose release the repository does not show.
+func noteFollower(ctx context.Context, env *base.Env, v *repository.Repository, m *backup.Manifest) {
+	if isRunning, _ := v.HasFollowerSince(ctx, m.Time.Add(-repository.MaxPointAge)); isRunning { // the backup is stored in any case
+		base.Printf(env.Stderr, "warning: a follower uses this repository. If it runs release 0.6, it ignores this backup and keeps building "+
+			"on any damaged files: replace it with this release. Later releases start a new chain by themselves.\n")
 	}
 }
 
