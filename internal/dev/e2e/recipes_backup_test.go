@@ -107,6 +107,21 @@ var backupScenarios = map[string]scenario{
 		r.loseCluster()
 		r.run("starling backup restore /backup/shop")
 	},
+	"Linked buckets": func(r *rehearsal) {
+		r.start(1)
+		r.run(`starling export carts >carts; starling export redis-0~one >database; peer=$STARLING_ENDPOINT
+			starling token create --role admin --secret-file /etc/starling/secret >peer.token
+			starling ca --secret-file /etc/starling/secret >peer.pem`)
+		r.switchCluster(1)
+		r.nodes[0].Start()
+		r.run(`starling import database
+			starling link add carts --types --from https://$peer --peer-token-file peer.token --peer-ca peer.pem --secret-file /etc/starling/secret
+			starling link status --wait 1m`)
+		r.examples["2026-12-20T0300"] = r.createBackup()
+		r.run("starling put carts/eu/1 bad --endpoint $peer; starling delete carts/eu/2; starling link status --wait 1m --endpoint $peer")
+		r.runRest()
+		r.run("starling export carts --endpoint $peer | diff carts -")
+	},
 	"Undo FLUSHDB": func(r *rehearsal) {
 		r.start(1)
 		r.examples["2026-12-20T0300"] = r.createBackup()
