@@ -86,7 +86,7 @@ func Read[T any](ctx context.Context, from Source, r Request, read func(context.
 		return p
 	}
 	p := readKeys(listed.Keys)
-	if p.err != nil && p.isCrowdedOut {
+	if p.err != nil && p.started > 1 && ctx.Err() == nil { // the other keys may have taken the memory or the bandwidth
 		p = readKeys(listed.Keys[:1])
 	}
 	if p.err != nil {
@@ -110,15 +110,14 @@ type pass struct {
 	keys    []Key
 	stopAt  time.Time // zero if there is no time limit
 
-	mu           sync.Mutex
-	changed      sync.Cond // signaled when a read ends
-	started      int       // the number of keys whose reads have begun
-	end          int       // the keys from this index on are not on the page
-	running      int
-	held         int   // the bytes of the keys on the page
-	expected     int   // the estimated bytes of the running reads
-	err          error // the error of the first key
-	isCrowdedOut bool  // the first key was refused memory while other keys held some
+	mu       sync.Mutex
+	changed  sync.Cond // signaled when a read ends
+	started  int       // the number of keys whose reads have begun
+	end      int       // the keys from this index on are not on the page
+	running  int
+	held     int   // the bytes of the keys on the page
+	expected int   // the estimated bytes of the running reads
+	err      error // the error of the first key
 }
 
 func newPass(from Source, r *Request, listed []coordinator.ListedKey, stopAt time.Time) *pass {
@@ -248,11 +247,7 @@ func (k *Key) Reserve(n int) error {
 	if k.index >= p.end {
 		return errPageEnded
 	}
-	err := p.request.Memory.Reserve(p.held)
-	if err != nil && k.index == 0 {
-		p.isCrowdedOut = p.held > k.held
-	}
-	return err
+	return p.request.Memory.Reserve(p.held)
 }
 
 // Continues reports whether the page has room and time for another part of the key. If not, the key becomes the last of the

@@ -43,6 +43,13 @@ func smallNBugs() []plantedBug {
 			new:  "false",
 		},
 		{
+			name: "a scan trusts a record on which the replicas differ", breaks: "a scan returns what a read returns",
+			pkg: "./chaos/sim", test: "TestScanEqualsReads",
+			file: "coordinator/internal/list/list.go",
+			old:  `!m.Agreed || m.Record == ""`,
+			new:  `m.Record == ""`,
+		},
+		{
 			name: "homes hide keys with a smaller n", breaks: omitsNothing,
 			pkg: "./chaos/sim", test: "TestSmallNAwaitsTheMigrationToHomes",
 			file: "coordinator/internal/list/sweep.go",
