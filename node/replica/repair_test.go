@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"pgregory.net/rapid"
@@ -417,30 +417,38 @@ func TestMergeFetchesValues(t *testing.T) {
 }
 
 // A merge fetches a limited number of values concurrently.
-func TestFetchesAreBounded(t *testing.T) {
-	r := newTestReplica(t, storage.Options{})
-	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-	parcels, blobs := make([]kv.Parcel, 20), make([]kv.Blob, 20)
-	for i := range parcels {
-		var rec kv.Record
-		rec, blobs[i] = withValue(kv.Record{}, vclock.Actor(i+1), big, 3)
-		parcels[i] = kv.Parcel{Key: key, Record: kv.AppendRecord(nil, rec)}
-	}
-	var mu sync.Mutex
-	now, limit := 0, 0
-	count := func(by int) {
-		mu.Lock()
-		defer mu.Unlock()
-		now += by
-		limit = max(limit, now)
-	}
-	errs := r.MergeParcels(t.Context(), r.view.Digest(), parcels, func(ctx context.Context, k kv.Key, v kv.Version) ([]byte, error) {
-		count(1)
-		defer count(-1)
-		return valuesOf(blobs)(ctx, k, v)
-	})
-	if err := errors.Join(errs...); err != nil || limit > maxValueFetches {
-		t.Errorf("%d concurrent fetches, error %v", limit, err)
+// Large values count toward the size of a page, and are fetched in bounded groups.
+func TestLargeValuesTravelInBatches(t *testing.T) {
+	for size, perPage := range map[int]int{17 << 10: 61, 2 << 20: minPageRecords} {
+		synctest.Test(t, func(t *testing.T) {
+			source, r := newTestReplica(t, storage.Options{}), newTestReplica(t, storage.Options{})
+			keys, blobs := make([]kv.Key, 2*perPage), []kv.Blob(nil)
+			for i := 0; len(blobs) < len(keys); i++ {
+				if k := (kv.Key{Bucket: "b", Name: fmt.Sprint(i)}); r.slot(k).Partition == r.partition() {
+					rec, blob := withValue(kv.Record{}, vclock.Actor(i+1), strings.Repeat("v", size), 3)
+					keys[len(blobs)], blobs = k, append(blobs, blob)
+					if err := source.put(message.StoreRequest{Key: k, Blobs: []kv.Blob{blob}}, rec); err != nil {
+						t.Fatal(err)
+					}
+				}
+			}
+			page, more, _, err := source.LeafParcels(r.view.Digest(), self, r.partition(), allLeaves(), kv.Key{})
+			first, _, _ := source.Parcels(r.view.Digest(), keys, false)
+			second, _, _ := source.Parcels(r.view.Digest(), keys[len(first):], false)
+			if err != nil || !more || len(page) < perPage-1 || len(page) > perPage || len(first) != len(page) {
+				t.Fatalf("pages of %d and %d values of %d bytes: %v", len(page), len(first), size, err)
+			}
+			began := time.Now()
+			fetch := func(ctx context.Context, k kv.Key, v kv.Version) ([]byte, error) {
+				time.Sleep(time.Second)
+				return valuesOf(blobs)(ctx, k, v)
+			}
+			errs := r.MergeParcels(t.Context(), r.view.Digest(), append(first, second...), fetch)
+			trips := 2 * ((perPage + maxValueFetches - 1) / maxValueFetches)
+			if err := errors.Join(errs...); err != nil || time.Since(began) != time.Duration(trips)*time.Second {
+				t.Errorf("fetching two pages of values of %d bytes took %v, want %d s: %v", size, time.Since(began), trips, err)
+			}
+		})
 	}
 }
 
