@@ -128,6 +128,8 @@ const (
 	// batchLen is the number of records removed together. A batch blocks writes to the store for a few
 	// milliseconds.
 	batchLen = 256
+	// idleBatchLen replaces batchLen on a node without clients, so that round trips and the replicas' syncs do not limit the rate.
+	idleBatchLen = 2048
 	// retryDelay follows a request that a replica has refused, and a batch of which nothing could be removed.
 	retryDelay = 50 * time.Millisecond
 	// maxAttempts is the maximum number of times that a request is sent to an overloaded replica.
@@ -166,9 +168,12 @@ var errFull = errors.New("the batch is full")
 // owns a record only if the record's replication factor (NMax) is >= least. If the batch fills up, more is
 // true, and the scan can resume after the returned key.
 func (h *Cleaner) fillBatch(p uint16, least uint8, after kv.Key, batch *[]Record) (last kv.Key, more bool) {
-	last = after
+	last, limit := after, batchLen
+	if h.Budget.ShareOf(budget.Cleanup) == budget.Unlimited {
+		limit = idleBatchLen
+	}
 	err := h.Local.Scan(p, after, func(key kv.Key, r kv.Record, digest uint64) error {
-		if len(*batch) == batchLen {
+		if len(*batch) >= limit {
 			return errFull
 		}
 		last = key

@@ -150,6 +150,17 @@ func TestDistantReplicas(t *testing.T) {
 	})
 }
 
+func TestIdleNodeRemovesLargeBatches(t *testing.T) {
+	const roundTrip = 80 * time.Millisecond
+	withCleaner(t, 5000, func(w *fakeCluster, _ *Cleaner) {
+		w.update(func() { w.distance = roundTrip })
+		time.Sleep(time.Duration(w.counted/idleBatchLen+1)*confirmTrips*roundTrip + time.Millisecond)
+		if _, unowned := w.countRecords(); unowned != 0 || w.counted < 4*batchLen {
+			t.Errorf("%d of %d unowned records remain", unowned, w.counted)
+		}
+	})
+}
+
 // A replica that lacks some records must fetch them before this node removes them, even if this node is busy.
 func TestReplicaLacksRecords(t *testing.T) {
 	withCleaner(t, 1500, func(w *fakeCluster, h *Cleaner) {
@@ -323,7 +334,7 @@ func (w *fakeCluster) Take(_ context.Context, to kv.NodeID, keys []kv.Key) ([]bo
 func TestCleanupFollowsTheBudget(t *testing.T) {
 	const work = 10 * time.Millisecond
 	for _, hasClients := range []bool{false, true} {
-		withCleaner(t, 3000, func(w *fakeCluster, h *Cleaner) {
+		withCleaner(t, 12_000, func(w *fakeCluster, h *Cleaner) {
 			least, most := work, work
 			if hasClients {
 				h.Budget, least, most = w.overloaded, 4*work, 8*work
