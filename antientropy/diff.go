@@ -20,6 +20,7 @@ type leafDiff struct {
 	remoteCount int // estimated number of the peer's records in the leaf
 	// remoteSurplus is how many more records the peer has in the whole partition.
 	remoteSurplus int
+	cannotStream  bool // a bulk transfer of the leaf has failed without progress
 }
 
 // treeDiff holds the state of the top-down comparison of one partition's Merkle trees.
@@ -45,7 +46,9 @@ func (c *treeDiff) nonEmptyLeaves() []leafDiff {
 	var diffs []leafDiff
 	for leaf := range merkle.Leaves {
 		if c.remote[leaf/merkle.Fanout] != 0 {
-			diffs = append(diffs, leafDiff{c.sharedPartition, uint8(leaf), 0, c.recordsPerLeaf(), int(c.count)})
+			diffs = append(diffs, leafDiff{
+				sharedPartition: c.sharedPartition, leaf: uint8(leaf), remoteCount: c.recordsPerLeaf(), remoteSurplus: int(c.count),
+			})
 		}
 	}
 	return diffs
@@ -62,10 +65,32 @@ func (c *treeDiff) differingLeaves(children []merkle.Summary) []leafDiff {
 	for n, i := range c.inner {
 		for _, at := range c.window.applyMask(c.local.Children(i)).Diff(children[n]) {
 			leaf := i*merkle.Fanout + at
-			out = append(out, leafDiff{c.sharedPartition, leaf, int(c.local[leaf].Count), c.recordsPerLeaf(), surplus})
+			out = append(out, leafDiff{
+				sharedPartition: c.sharedPartition, leaf: leaf,
+				localCount: int(c.local[leaf].Count), remoteCount: c.recordsPerLeaf(), remoteSurplus: surplus,
+			})
 		}
 	}
 	return out
+}
+
+// chooseStreamed divides the differing leaves of one partition into those to fetch in bulk and those to compare key by key. Empty
+// leaves are always fetched in bulk. So are the emptiest of the others, as long as they hold at most spare records in total, which
+// will then be transferred needlessly. Both results keep the order of diffs.
+func chooseStreamed(diffs []leafDiff, spare int) (streamed, listed []leafDiff) {
+	var chosen [merkle.Leaves]bool
+	for _, s := range slices.SortedStableFunc(slices.Values(diffs), func(a, b leafDiff) int { return a.localCount - b.localCount }) {
+		spare -= s.localCount
+		chosen[s.leaf] = s.localCount == 0 || spare >= 0
+	}
+	for _, s := range diffs {
+		if chosen[s.leaf] {
+			streamed = append(streamed, s)
+		} else {
+			listed = append(listed, s)
+		}
+	}
+	return streamed, listed
 }
 
 // batchOfTrees returns how many partitions from the start of list fit into one [ChildrenRequest]. The result

@@ -80,7 +80,8 @@ type exchange struct {
 
 	pulls   pipeline
 	listed  []keyRange // the key ranges that repairListed will compare key by key
-	unsplit []keyRange // the spans of large leaves that repairListed will divide first
+	unsplit []openSpan // the spans of large leaves that repairListed will divide first
+	tails   []openSpan // the ends of large leaves that are mostly missing here, and that repairListed will stream
 }
 
 // exchangeStats holds the counters of one exchange.
@@ -131,7 +132,7 @@ func (e *exchange) run(ctx context.Context) error {
 func (e *exchange) compareAndRepair(ctx context.Context) ([]*treeDiff, error) {
 	for e.hintDeadline = time.Now().Add(e.Interval); ; {
 		e.partialResults, e.differed = make([]syncResult, len(e.shares)), nil
-		e.listed, e.unsplit = nil, nil
+		e.listed, e.unsplit, e.tails = nil, nil, nil
 		list, err := e.compareRoots(ctx)
 		if err == nil {
 			err = e.repairPartitions(ctx, list)
@@ -171,6 +172,7 @@ func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 		e.results[i] = resultEqual
 	}
 	var list []*treeDiff
+	lacking := make([]uint64, len(e.shares))
 	for _, d := range reply.Differ {
 		e.differed = append(e.differed, d.Partition)
 		i := e.shareIndex(d.Partition)
@@ -178,6 +180,7 @@ func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 			return nil, fmt.Errorf("%w: partition %d was not requested", errBadMessage, d.Partition)
 		}
 		local := e.Node.Tree(d.Partition, e.shares[i].minN)
+		lacking[i] = d.Count - min(d.Count, local.Count())
 		if e.catchUp && d.Count == 0 {
 			continue // the peer has no records to pull
 		}
@@ -189,6 +192,7 @@ func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 		e.results[i] = resultUnfinished
 		list = append(list, newTreeDiff(e.shares[i], e.window, local, d))
 	}
+	e.noteLacking(lacking)
 	return list, nil
 }
 
@@ -304,25 +308,29 @@ func (e *exchange) diffLeaves(ctx context.Context, list []*treeDiff) ([]leafDiff
 	return diffs, nil
 }
 
-// repairLeaves repairs the Merkle leaves that differ. It fetches those that are empty on this node in bulk,
-// and compares the others key by key.
+// repairLeaves repairs the Merkle leaves that differ. It fetches those that are empty on this node in bulk, and in a refill also
+// those that are mostly missing. It compares the others key by key.
 func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
 	for len(diffs) > 0 {
 		n := countSamePartition(diffs)
-		var empty []leafDiff
-		for _, s := range diffs[:n] {
-			if s.localCount == 0 {
-				empty = append(empty, s)
-			} else {
-				e.listLeaves(s)
-			}
-		}
-		if err := e.streamLeaves(ctx, empty); err != nil {
+		streamed, listed := chooseStreamed(diffs[:n], e.countRefilled(diffs[0]))
+		e.listLeaves(listed...)
+		if err := e.streamLeaves(ctx, streamed); err != nil {
 			return err
 		}
 		diffs = diffs[n:]
 	}
 	return e.repairListed(ctx)
+}
+
+// countRefilled returns how many records a refill has yet to copy into the partition of s, or 0 if the exchange is not a refill.
+// That many local records may be transferred again, because comparing a record by key costs more than streaming it. Other
+// exchanges must compare them, to find those that the peer lacks.
+func (e *exchange) countRefilled(s leafDiff) int {
+	if !e.catchUp || e.lacksOnlyRecent() || e.bucket != "" {
+		return 0
+	}
+	return max(s.remoteSurplus, 0)
 }
 
 // streamLeaves starts to pull all records of the given Merkle leaves in bulk. The leaves belong to one partition. It
@@ -335,13 +343,14 @@ func (e *exchange) streamLeaves(ctx context.Context, diffs []leafDiff) error {
 	}
 	for len(diffs) > 0 {
 		n := batchOfLeaves(diffs, streamRecords)
-		e.streamBatch(ctx, diffs[:n])
+		e.streamBatch(ctx, diffs[:n], kv.Key{})
 		diffs = diffs[n:]
 	}
 	return ctx.Err()
 }
 
-func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) {
+// streamBatch starts to pull the given leaves, behind the key after.
+func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff, after kv.Key) {
 	partition, leaves := diffs[0].partition, make([]uint8, len(diffs))
 	for i, s := range diffs {
 		leaves[i] = s.leaf
@@ -349,7 +358,7 @@ func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) {
 	var got exchangeStats
 	var failed error
 	e.pulls.startPull(ctx, e.Peers.RoundTrip(e.peer), func() {
-		got, failed = e.pullLeaves(ctx, partition, leaves)
+		got, failed = e.pullLeaves(ctx, partition, leaves, after)
 	}, func() {
 		if !e.isRebalancing(partition) {
 			got.bulkRepaired = got.received
@@ -360,11 +369,20 @@ func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) {
 		e.stats.bytes += got.bytes
 		e.collector.addStreamed(got, e.catchUp)
 		if failed != nil {
-			e.listLeaves(diffs...)
+			e.listUnfinished(diffs, int(got.received))
 			return
 		}
 		e.noteResult(partition, resultRepaired)
 	})
+}
+
+// listUnfinished queues the leaves of a failed bulk transfer, which has added the given number of records, to be compared. If it
+// added none, no part of them is streamed again, because that would probably fail in the same way, forever.
+func (e *exchange) listUnfinished(diffs []leafDiff, added int) {
+	for _, s := range diffs {
+		s.localCount, s.remoteSurplus, s.cannotStream = s.localCount+added/len(diffs), s.remoteSurplus-added/len(diffs), added == 0
+		e.listLeaves(s)
+	}
 }
 
 // isRebalancing reports whether the exchange copies the partition for a new layout, rather than to repair it. A node that
@@ -392,6 +410,7 @@ func (e *exchange) repairListed(ctx context.Context) error {
 			if err := e.splitQueued(ctx); err != nil {
 				return err
 			}
+			e.streamTails(ctx)
 		}
 		list := e.listed
 		e.listed = nil

@@ -49,6 +49,7 @@ type mergeRounds struct {
 	synced       bool
 	absent       []kv.NodeID // the members without which rebalancing may finish
 	incomplete   []uint16    // the partitions in which a source had lost data, in ascending order
+	meter        transferMeter
 }
 
 // updateView starts another pass of copying partitions for rebalancing, if one is needed. A pass is needed
@@ -66,6 +67,7 @@ func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershi
 	}
 	r.began, r.pending, r.gained, r.newOwners = now, make(map[uint16][]kv.NodeID), make(map[uint16]bool), make(map[uint16][]kv.NodeID)
 	r.promoted, r.mergedEarly = make(map[uint16][]kv.NodeID), make(map[uint16][]kv.NodeID)
+	r.meter = newTransferMeter(now)
 	if len(v.Active()) == 1 {
 		r.synced = true // no rebalancing is in progress, so there is nothing to merge
 		return
@@ -194,6 +196,8 @@ type MergeStatus struct {
 	Behind, Partitions int
 	// Fetched counts the records that this process has fetched for rebalancing. It also grows within one large partition.
 	Fetched uint64
+	// Transfer is zero unless the node is behind.
+	Transfer Transfer
 }
 
 // MergeStatus returns this node's rebalancing progress for the ring layouts that digest identifies. If the
@@ -211,6 +215,9 @@ func (x *Exchanger) MergeStatus(digest uint64) MergeStatus {
 	case !r.proposed && len(r.absent) > 0:
 		c.Behind, c.NeedsAbsent = r.countRequired()
 		c.SyncedWithPresent = c.Behind == 0
+	}
+	if r.digest == digest && c.Behind > 0 {
+		c.Transfer = r.meter.measure(x.Now(), r.pending)
 	}
 	return c
 }

@@ -49,6 +49,34 @@ func (r *Responder) Split(from kv.NodeID, req SplitRequest) (SplitReply, error) 
 	return reply, nil
 }
 
+// openSpan is a span of a large leaf that has not been compared yet.
+type openSpan struct {
+	keyRange
+
+	// The following fields find the place where an interrupted refill has stopped. They are set only if the span reaches the end
+	// of the leaf, and may be streamed.
+	leaf          leafDiff
+	missing, held int          // how many records this node lacks and has, estimated for the whole span
+	lastHeld      segment.Span // the last local segment before the span that has records
+}
+
+// isWorthStreaming reports whether this node lacks most records, both in the first piece of the span and in all of it.
+func (s openSpan) isWorthStreaming(own, theirs segment.Piece) bool {
+	return 2*own.Records < theirs.Records && s.missing > max(s.held, 0)
+}
+
+// skipPiece removes the first piece from the span. own holds the local segments of that piece.
+func (s *openSpan) skipPiece(own []segment.Piece, theirs segment.Piece) {
+	held := 0
+	for _, p := range own {
+		if held += p.Records; p.Records > 0 {
+			s.lastHeld = segment.Span{From: s.part.Span.From, To: p.To}
+		}
+		s.part.Span.From = p.To
+	}
+	s.part.Span.From, s.held, s.missing = theirs.To, s.held-held, s.missing-max(theirs.Records-held, 0)
+}
+
 // queueIfLarge queues a leaf to be divided if it may be large on either node, and reports whether it did. The peer states only
 // the size of its whole partition, and all of the surplus may be in this leaf.
 func (e *exchange) queueIfLarge(s leafDiff) bool {
@@ -56,7 +84,11 @@ func (e *exchange) queueIfLarge(s leafDiff) bool {
 	if !isLarge {
 		return false
 	}
-	e.unsplit = append(e.unsplit, keyRange{part: Part{Partition: s.partition, Leaf: s.leaf}, minN: s.minN})
+	whole := openSpan{keyRange: keyRange{part: Part{Partition: s.partition, Leaf: s.leaf}, minN: s.minN}}
+	if !s.cannotStream {
+		whole.leaf, whole.missing, whole.held = s, e.countRefilled(s), s.localCount
+	}
+	e.unsplit = append(e.unsplit, whole)
 	return true
 }
 
@@ -81,7 +113,7 @@ func (e *exchange) splitQueued(ctx context.Context) error {
 		return err
 	}
 	return e.runThrottled(ctx, func() error {
-		var next []keyRange
+		var next []openSpan
 		for i, pieces := range reply.Pieces {
 			open, err := e.comparePieces(ctx, e.unsplit[i], pieces)
 			if err != nil {
@@ -115,29 +147,54 @@ func (r SplitReply) dividesParts(parts []Part) bool {
 }
 
 // comparePieces compares the peer's pieces of a span with the local records. It returns the spans that the peer must still divide.
-func (e *exchange) comparePieces(ctx context.Context, rest keyRange, pieces []segment.Piece) (open []keyRange, err error) {
+// If a refill lacks most of the remaining leaf, it adds that part to e.tails instead.
+func (e *exchange) comparePieces(ctx context.Context, rest openSpan, pieces []segment.Piece) (open []openSpan, err error) {
 	e.stats.hashes += uint64(len(pieces))
 	for _, theirs := range pieces {
-		at := rest
-		at.part.Span.To, rest.part.Span.From = theirs.To, theirs.To
+		at := rest.keyRange
+		at.part.Span.To = theirs.To
 		if e.catchUp && theirs.Sum == (merkle.Leaf{}) {
-			continue // there is nothing to pull
+			rest.part.Span.From = theirs.To // there is nothing to pull
+			continue
 		}
 		own, err := e.splitLocal(ctx, at)
-		switch {
-		case err != nil:
+		if err != nil {
 			return nil, err
-		case segment.Join(own).Sum == theirs.Sum:
+		}
+		switch all := segment.Join(own); {
+		case all.Sum == theirs.Sum:
+		case rest.isWorthStreaming(all, theirs):
+			e.tails = append(e.tails, rest)
+			return open, nil
 		case theirs.Segments > 1:
-			open = append(open, at)
+			open = append(open, openSpan{keyRange: at})
 		default:
 			e.listSegments(at, own, theirs)
 		}
+		rest.skipPiece(own, theirs)
 	}
 	if rest.part.Span.From != rest.part.Span.To {
 		open = append(open, rest)
 	}
 	return open, nil
+}
+
+// streamTails pulls the spans in e.tails in bulk. A bulk transfer can begin only behind a key, so each begins behind the last local
+// key before its span.
+func (e *exchange) streamTails(ctx context.Context) {
+	for _, tail := range e.tails {
+		var after kv.Key
+		if !tail.lastHeld.IsWhole() {
+			// After an error, the transfer merely begins earlier.
+			_ = e.Node.ScanSpan(tail.part.leafID(), tail.lastHeld, func(key kv.Key, _ kv.Record, _ uint64) error {
+				after = key
+				return nil
+			})
+		}
+		e.streamBatch(ctx, []leafDiff{tail.leaf}, after)
+	}
+	e.tails = nil
+	e.pulls.awaitAll()
 }
 
 // splitLocal returns all local segments of a span.

@@ -95,6 +95,49 @@ func TestOneExchangeFillsLargeLeaf(t *testing.T) {
 	}
 }
 
+// A refill that was interrupted must continue as a stream, also if some later writes have reached the node. It must end with the
+// same records as a comparison by key.
+func TestInterruptedRefillStreams(t *testing.T) {
+	const size = 4000
+	inManyLeaves := func(i int) kv.Key { return kv.Key{Bucket: "cart", Name: fmt.Sprint(i)} }
+	for name, c := range map[string]struct {
+		keyAt  func(int) kv.Key
+		copied int // the node has these first keys, and every 20th of the others
+	}{
+		"small leaves":                   {inManyLeaves, 0},
+		"a large leaf, barely begun":     {memberAt, size / 10},
+		"a large leaf, mostly completed": {memberAt, size * 7 / 10},
+	} {
+		withLargeSet(t, 0, segment.Limits{Records: 16, Work: 1000}, func(cluster *cluster, a, b *node) {
+			for i := range size {
+				if r := b.write(c.keyAt(i), 2, nil); i < c.copied || i%20 == 0 {
+					a.merge(c.keyAt(i), r)
+				}
+			}
+			b.write(c.keyAt(20), 2, nil)
+			missing := size - a.recordCount()
+			_, err := a.exchangeOnce(b, true)
+			cluster.mustAgree(name)
+			if err != nil || a.streamed < missing*9/10 || a.streamed > missing*13/10 {
+				t.Errorf("%s: streamed %d records for %d missing ones: %v", name, a.streamed, missing, err)
+			}
+		})
+	}
+}
+
+func TestRefillOfLargeLeafPassesDamage(t *testing.T) {
+	const size = 4000
+	withLargeSet(t, 0, segment.Limits{Records: 16, Work: 1000}, func(_ *cluster, a, b *node) {
+		for i := range size {
+			b.write(memberAt(i), 2, nil)
+		}
+		b.corruptRecord(memberAt(size/2), false)
+		if _, err := a.exchangeOnce(b, true); a.recordCount() != size-1 {
+			t.Errorf("copied %d of %d readable records: %v", a.recordCount(), size-1, err)
+		}
+	})
+}
+
 // largeLeafRecords is the default of [segment.Limits.LargeLeaf].
 const largeLeafRecords = 1 << 10
 

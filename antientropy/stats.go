@@ -162,13 +162,6 @@ func (c *statsCollector) addStreamed(got exchangeStats, catchUp bool) {
 	}
 }
 
-// countFetched counts records as progress if rebalancing waits for them. Ordinary repairs must not hide a stalled change.
-func (e *exchange) countFetched(partition uint16, records int) {
-	if e.catchUp && e.rounds.needsMerge(e.ownership.digest, partition, e.peer) {
-		e.collector.rebalanced.Add(uint64(records))
-	}
-}
-
 // addToRepairLog records a finished or failed exchange, if it transferred keys or proved that the replicas are equal.
 func (e *exchange) addToRepairLog(took time.Duration) {
 	isIdle := !e.catchUp && !slices.ContainsFunc(e.results, func(r syncResult) bool { return r != resultEqual })

@@ -95,24 +95,24 @@ func (e *exchange) pullGroup(ctx context.Context, group []*keyDiff) error {
 		for i, ok := range held[:min(len(held), len(group))] {
 			group[i].pulled = ok
 			if ok {
-				e.countFetched(group[i].at.part.Partition, 1)
+				e.countFetched(group[i].at.part.Partition, 1, 0)
 			}
 		}
 		return err
 	})
 }
 
-// pullLeaves pulls all records of some leaves in bulk. Each call has its own timeout, and its own turn in the budget.
-func (e *exchange) pullLeaves(ctx context.Context, partition uint16, leaves []uint8) (got exchangeStats, err error) {
+// pullLeaves pulls all records of some leaves in bulk, behind the key after. Each call has its own timeout, and its own turn in the
+// budget.
+func (e *exchange) pullLeaves(ctx context.Context, partition uint16, leaves []uint8, after kv.Key) (got exchangeStats, err error) {
 	var pulled Pulled
-	for {
-		after := pulled.Next
+	for ; ; after = pulled.Next {
 		err = e.callThrottled(ctx, e.transferTimeout(e.peer), func(ctx context.Context) (err error) {
 			pulled, err = e.Mover.PullLeaves(ctx, e.peer, partition, leaves, after)
 			got.records += uint64(pulled.Records)
 			got.bytes += uint64(pulled.Bytes)
 			got.received += uint64(pulled.Added)
-			e.countFetched(partition, pulled.Added)
+			e.countFetched(partition, pulled.Added, pulled.Bytes)
 			return err
 		})
 		if err != nil || pulled.Next == (kv.Key{}) {

@@ -85,6 +85,14 @@ type Status struct {
 	Sightings []Sighting
 	// Fetched counts the records that the node has fetched for topology changes since its start. It is 0 before release 0.6.
 	Fetched uint64
+	// Transfer describes the records that the node is copying. It is zero before release 0.7.
+	Transfer Transfer
+}
+
+// Transfer describes the records that a node is copying for a topology change.
+type Transfer struct {
+	Copied, Left         uint64 // numbers of records; Left is an estimate
+	RecordRate, ByteRate uint64 // per second
 }
 
 // encodingVersion is the first byte of each message. Later versions append their fields at the end, where
@@ -178,14 +186,15 @@ func readHashes(r *wire.Reader) []ring.Hash {
 }
 
 // Append appends the encoding of s to dst: the version, the flags, View and PendingView (8 bytes each), the
-// other numbers as varints in field order, the length-prefixed progress, the sightings if there are any, and Fetched unless it is 0.
+// other numbers as varints in field order, the length-prefixed progress, the sightings if there are any, and Fetched and
+// Transfer unless they are zero.
 func (s Status) Append(dst []byte) []byte {
-	flags := packFlags(s.Registered, s.Synced, s.WantsToJoin, s.SyncedWithPresent, s.NeedsAbsent, len(s.Sightings) > 0, s.Fetched > 0)
+	hasTransfer := s.Transfer != Transfer{}
+	flags := packFlags(
+		s.Registered, s.Synced, s.WantsToJoin, s.SyncedWithPresent, s.NeedsAbsent, len(s.Sightings) > 0, s.Fetched > 0, hasTransfer)
 	dst = append(dst, encodingVersion, flags)
 	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, s.View), s.PendingView)
-	for _, n := range []uint64{s.Start, s.Behind, s.Partitions, s.Unowned, s.ToHandOff, s.Bytes, s.Free, s.MaxN} {
-		dst = binary.AppendUvarint(dst, n)
-	}
+	dst = appendNumbers(dst, s.Start, s.Behind, s.Partitions, s.Unowned, s.ToHandOff, s.Bytes, s.Free, s.MaxN)
 	dst = wire.AppendBytes(dst, s.Progress.append(nil))
 	if len(s.Sightings) > 0 {
 		dst = wire.AppendList(dst, s.Sightings, func(dst []byte, o Sighting) []byte {
@@ -194,6 +203,16 @@ func (s Status) Append(dst []byte) []byte {
 	}
 	if s.Fetched > 0 {
 		dst = binary.AppendUvarint(dst, s.Fetched)
+	}
+	if t := s.Transfer; hasTransfer {
+		dst = appendNumbers(dst, t.Copied, t.Left, t.RecordRate, t.ByteRate)
+	}
+	return dst
+}
+
+func appendNumbers(dst []byte, numbers ...uint64) []byte {
+	for _, n := range numbers {
+		dst = binary.AppendUvarint(dst, n)
 	}
 	return dst
 }
@@ -217,6 +236,9 @@ func DecodeStatus(b []byte) (Status, error) {
 	}
 	if flags&64 != 0 {
 		s.Fetched = r.Uvarint()
+	}
+	if flags&128 != 0 {
+		s.Transfer = Transfer{Copied: r.Uvarint(), Left: r.Uvarint(), RecordRate: r.Uvarint(), ByteRate: r.Uvarint()}
 	}
 	r.RejectIf(version < encodingVersion)
 	err := r.Err()

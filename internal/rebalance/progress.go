@@ -26,6 +26,33 @@ type Progress struct {
 	Fetched uint64
 	// Age is how long the change has been running, and Stalled how long it has made no progress.
 	Age, Stalled time.Duration
+	Estimate     Estimate
+}
+
+// Estimate is the measured speed of a topology change. Members of release 0.6 do not contribute to it.
+type Estimate struct {
+	RecordsLeft, RecordRate, ByteRate uint64 // sums of [Status.Transfer] over the members
+	// TimeLeft is how long the slowest member needs at its recent rate. It is 0 if that is unknown.
+	TimeLeft time.Duration
+}
+
+// estimateTime combines the transfers of the members that are behind.
+func estimateTime(statuses map[kv.NodeID]Status) (e Estimate) {
+	var seconds uint64
+	isKnown := true
+	for _, status := range statuses {
+		t := status.Transfer
+		e.RecordsLeft, e.RecordRate, e.ByteRate = e.RecordsLeft+t.Left, e.RecordRate+t.RecordRate, e.ByteRate+t.ByteRate
+		if t.RecordRate > 0 {
+			seconds = max(seconds, (t.Left+t.RecordRate-1)/t.RecordRate)
+		} else if t.Left > 0 {
+			isKnown = false
+		}
+	}
+	if isKnown {
+		e.TimeLeft = time.Duration(seconds) * time.Second
+	}
+	return e
 }
 
 // agedBy returns p with d added to all of its durations.
@@ -66,7 +93,7 @@ func (p Progress) withTimesFrom(earlier Progress) Progress {
 // it takes the longest that any member reports. n is the default replication factor.
 func (s Situation) computeProgress(blockers []Blocker, n int) Progress {
 	pending := s.View.Ahead(s.Prospect)
-	p := Progress{Target: pending.Newest().Hash(), Blockers: slices.Clone(blockers)}
+	p := Progress{Target: pending.Newest().Hash(), Blockers: slices.Clone(blockers), Estimate: estimateTime(s.Statuses)}
 	for _, status := range s.Statuses {
 		p.Remaining += status.Behind
 		p.Replicas += status.Partitions
@@ -92,7 +119,10 @@ func (s Situation) bytesToCopy(now, next *ring.Layout, n int) (bytes uint64) {
 	})
 	for id, replicas := range now.Moved(next, n) {
 		left := size * float64(replicas)
-		if status := s.Statuses[id]; status.Partitions > 0 {
+		status := s.Statuses[id]
+		if t := status.Transfer; t.Copied+t.Left > 0 {
+			left *= float64(t.Left) / float64(t.Copied+t.Left)
+		} else if status.Partitions > 0 {
 			left *= float64(status.Behind) / float64(status.Partitions)
 		}
 		bytes += uint64(left)
@@ -116,21 +146,19 @@ func replicaSize(replicas map[kv.NodeID]int, holds func(kv.NodeID) (uint64, bool
 
 // append appends the encoding of p to dst, or nothing if no change is in progress. The format is the layout
 // hash; the counts and durations (in milliseconds) as varints; and the number of blockers, each with an
-// 8-byte ID, a reason byte and a duration. Fetched follows unless it is 0.
+// 8-byte ID, a reason byte and a duration. Fetched and Estimate follow unless both are zero.
 func (p Progress) append(dst []byte) []byte {
 	if p.Target == (ring.Hash{}) {
 		return dst
 	}
 	dst = append(dst, p.Target[:]...)
-	for _, n := range []uint64{p.Remaining, p.Replicas, p.Bytes, toMillis(p.Age), toMillis(p.Stalled), uint64(len(p.Blockers))} {
-		dst = binary.AppendUvarint(dst, n)
-	}
+	dst = appendNumbers(dst, p.Remaining, p.Replicas, p.Bytes, toMillis(p.Age), toMillis(p.Stalled), uint64(len(p.Blockers)))
 	for _, w := range p.Blockers {
 		dst = append(binary.BigEndian.AppendUint64(dst, uint64(w.Node)), byte(w.Reason))
 		dst = binary.AppendUvarint(dst, toMillis(w.For))
 	}
-	if p.Fetched > 0 {
-		dst = binary.AppendUvarint(dst, p.Fetched)
+	if e := p.Estimate; p.Fetched > 0 || e != (Estimate{}) {
+		dst = appendNumbers(dst, p.Fetched, e.RecordsLeft, e.RecordRate, e.ByteRate, toMillis(e.TimeLeft))
 	}
 	return dst
 }
@@ -158,6 +186,9 @@ func decodeProgress(b []byte) (Progress, error) {
 	}
 	if r.Len() > 0 {
 		p.Fetched = r.Uvarint()
+	}
+	if r.Len() > 0 {
+		p.Estimate = Estimate{RecordsLeft: r.Uvarint(), RecordRate: r.Uvarint(), ByteRate: r.Uvarint(), TimeLeft: duration()}
 	}
 	return p, r.Err()
 }

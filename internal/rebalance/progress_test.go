@@ -45,8 +45,18 @@ func TestProgress(t *testing.T) {
 	if now = s.computeProgress(blockers, 3); now.Stalled != 0 {
 		t.Errorf("after a part of a partition was copied: %+v", now)
 	}
+	fourth.Transfer = Transfer{Copied: 9000, Left: 1000, RecordRate: 100, ByteRate: 5000}
+	third.Transfer = Transfer{Left: 1000, RecordRate: 900}
+	s.Statuses[3], s.Statuses[4] = third, fourth
+	if now = s.computeProgress(blockers, 3); now.Estimate != (Estimate{2000, 1000, 5000, 10 * time.Second}) || now.Bytes > first.Bytes/2 {
+		t.Errorf("with measured transfers: %+v", now)
+	}
+	third.Transfer.RecordRate = 0
+	if e := estimateTime(map[kv.NodeID]Status{3: third, 4: fourth}); e.TimeLeft != 0 {
+		t.Errorf("with a stalled member: %+v", e)
+	}
 
-	want := Status{View: 1, PendingView: 2, Start: 3, Synced: true, Free: 4, MaxN: 5, Progress: now, Fetched: 6}
+	want := Status{View: 1, PendingView: 2, Start: 3, Synced: true, Free: 4, MaxN: 5, Progress: now, Fetched: 6, Transfer: fourth.Transfer}
 	got, err := DecodeStatus(want.Append(nil))
 	if err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("%v: read\n%+v, wrote\n%+v", err, got, want)

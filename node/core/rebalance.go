@@ -111,7 +111,7 @@ func (l layoutService) currentStatus() rebalance.Status {
 		SyncedWithPresent: mayProceed && merging.SyncedWithPresent && !l.sessions.HasLiveMarks(),
 		NeedsAbsent:       merging.NeedsAbsent || l.isRecovering(), Sightings: l.listSightings(pending),
 		Behind: uint64(merging.Behind), Partitions: uint64(merging.Partitions), Fetched: merging.Fetched,
-		Unowned: l.repairs.cleaner.Unowned(), ToHandOff: l.countHeldForOthers(),
+		Unowned: l.repairs.cleaner.Unowned(), ToHandOff: l.countHeldForOthers(), Transfer: rebalance.Transfer(merging.Transfer),
 	}
 }
 
@@ -395,6 +395,8 @@ func (c *Core) Rebalancing() *schema.Change {
 	}
 	out.Seconds, out.StalledSeconds = now.Age.Seconds(), now.Stalled.Seconds()
 	out.Left, out.Replicas, out.Bytes = now.Remaining, now.Replicas, now.Bytes
+	e := now.Estimate
+	out.RecordsLeft, out.RecordRate, out.ByteRate, out.SecondsLeft = e.RecordsLeft, e.RecordRate, e.ByteRate, e.TimeLeft.Seconds()
 	for _, w := range now.Blockers {
 		if w.Reason == rebalance.ReasonPaused {
 			continue

@@ -103,6 +103,13 @@ type Change struct {
 	Replicas uint64 `json:"replicas"`
 	Bytes    uint64 `json:"bytes_left"`
 	Waits    []Wait `json:"waits_for"`
+	// RecordsLeft estimates the records that the new replicas still have to fetch.
+	RecordsLeft uint64 `json:"records_left,omitempty"`
+	// RecordRate and ByteRate are the speed of the copying in the last 15 to 30 seconds, summed over all nodes.
+	RecordRate uint64 `json:"records_per_second,omitempty"`
+	ByteRate   uint64 `json:"bytes_per_second,omitempty"`
+	// SecondsLeft is how long the slowest node needs for its copy at that speed. It is absent if it is unknown.
+	SecondsLeft float64 `json:"seconds_left,omitempty"`
 }
 
 // Wait identifies a member that is holding up a rebalancing.

@@ -132,7 +132,7 @@ export function view(state) {
 export function rebalanceCard(now) {
   if (!now) return null;
   const done = now.replicas - now.replicas_left;
-  const left = done > 0 && now.seconds > 2 && now.replicas_left > 0 ? (now.seconds * now.replicas_left) / done : 0;
+  const left = now.seconds_left ?? 0;
   return h('section', { class: 'card' },
     h('h2', {}, 'Rebalancing'),
     h('p', {}, `${now.what}, running for ${duration(now.seconds)}: ${{ copy: 'the new replicas are copying their data', paused: 'paused', catch_up: 'the replicas are catching up' }[now.phase] ?? now.phase}.`),

@@ -232,7 +232,8 @@ type clusterShowCmd struct {
 // Help returns the long description that --help prints for the command.
 func (*clusterShowCmd) Help() string {
 	return `Shows the current layout, which assigns partitions to members. During a topology change, it
-shows what is changing, for how long, and which nodes the change is waiting for.
+shows what is changing, for how long, how fast data is being copied, how long that will take,
+and which nodes the change is waiting for.
 
 Examples:
   starling cluster
@@ -401,6 +402,7 @@ func printChange(p *base.Page, s ClusterSummary) {
 	}
 	if c.Left > 0 && c.Phase != schema.PhasePaused {
 		p.Linef("%s of %s replicas left, %s to fetch", humanize.Comma(int64(c.Left)), humanize.Comma(int64(c.Replicas)), humanize.Bytes(c.Bytes))
+		printRate(p, c)
 	}
 	printWaits(p, s)
 	if c.StalledSeconds > stallSeconds {
@@ -412,6 +414,22 @@ func printChange(p *base.Page, s ClusterSummary) {
 	if c.Cancelable {
 		p.AddRow("  to cancel the change:", "starling cluster cancel")
 	}
+}
+
+// printRate prints the measured speed of the copying and the time that it leaves, if the nodes have reported them.
+func printRate(p *base.Page, c *schema.Change) {
+	if c.RecordRate == 0 || c.RecordsLeft == 0 {
+		return
+	}
+	line := fmt.Sprintf("copying %s records/s", humanize.Comma(int64(c.RecordRate)))
+	if c.ByteRate > 0 {
+		line += fmt.Sprintf(" (%s/s)", humanize.Bytes(c.ByteRate))
+	}
+	line += fmt.Sprintf("; %s records left", humanize.Comma(int64(c.RecordsLeft)))
+	if c.SecondsLeft > 0 {
+		line += ", about " + formatDuration(c.SecondsLeft)
+	}
+	p.Linef("%s", line)
 }
 
 // stallSeconds is how long a topology change may make no progress before the output mentions it.

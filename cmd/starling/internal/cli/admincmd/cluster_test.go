@@ -69,3 +69,12 @@ func TestOnlyDeadNodesAreOfferedForRemoval(t *testing.T) {
 		}
 	}
 }
+
+func TestChangeShowsRateAndTime(t *testing.T) {
+	change := &schema.Change{Left: 1, Replicas: 1, RecordsLeft: 900_000, RecordRate: 20_000, ByteRate: 21e6, SecondsLeft: 45}
+	var out strings.Builder
+	err := base.PrintPage(&out, func(p *base.Page) { printChange(p, ClusterSummary{Change: change}) })
+	if want := "copying 20,000 records/s (21 MB/s); 900,000 records left, about 45"; err != nil || !strings.Contains(out.String(), want) {
+		t.Errorf("got %s%v", out.String(), err)
+	}
+}
