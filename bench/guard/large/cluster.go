@@ -36,6 +36,8 @@ type cluster struct {
 	cgroups []string // one for each node, if memory is limited
 	running []*process
 	cleanup []func() error // run in reverse order, after the nodes have stopped
+
+	lastIsEmpty bool // the last node has lost its disk
 }
 
 type process struct {
@@ -106,8 +108,15 @@ func isReady(endpoint string) bool {
 	return err == nil && status == fasthttp.StatusOK
 }
 
+func nodeName(i int) string { return fmt.Sprint("n", i+1) }
+
+// memoryFlag gives both builds the same memory-limit in a cgroup, whatever their defaults.
+func (c *cluster) memoryFlag() string {
+	return fmt.Sprintf("--memory-limit=%dMiB", c.options.Memory*6/10)
+}
+
 func (c *cluster) startNode(ctx context.Context, i int, flags []string) error {
-	name, size := fmt.Sprint("n", i+1), strconv.Itoa(c.size)
+	name, size := nodeName(i), strconv.Itoa(c.size)
 	args := append([]string{c.binary, "serve", "--name", name, "--dir", filepath.Join(c.dir, name), "--default-n", size}, flags...)
 	for port, flag := range []string{"--listen", "--admin", "--peer", "--gossip"} {
 		args = append(args, flag, c.address(i, port))
@@ -116,6 +125,9 @@ func (c *cluster) startNode(ctx context.Context, i int, flags []string) error {
 		args = append(args, "--bootstrap", "--expect", size)
 	} else {
 		args = append(args, "--seeds", c.address(0, 3))
+	}
+	if c.lastIsEmpty && i == c.size-1 {
+		args = append(args, "--rejoin-empty")
 	}
 	for _, setting := range c.options.Set {
 		args = append(args, "--"+setting)

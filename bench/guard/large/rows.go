@@ -5,7 +5,6 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io/fs"
 	"log"
 	"os"
@@ -36,6 +35,7 @@ var rows = []row{
 	{"compactions", 1, measureCompactions},
 	{"fill three nodes", 3, reportFill},
 	{"slow disks", 3, measureSlowDisks},
+	{"refill", 3, measureRefill},
 }
 
 func listRows() string {
@@ -72,12 +72,12 @@ func measureSlowDisks(ctx context.Context, c *cluster) ([]figure, error) {
 }
 
 // measureCold starts the nodes with limited memory and an empty page cache, and loads them as soon as they
-// are ready. Both builds get the same memory-limit, whatever their defaults.
+// are ready.
 func measureCold(ctx context.Context, c *cluster, r request) ([]figure, error) {
 	if err := c.limitMemory(); err != nil {
 		return nil, err
 	}
-	if err := c.start(ctx, fmt.Sprintf("--memory-limit=%dMiB", c.options.Memory*6/10)); err != nil {
+	if err := c.start(ctx, c.memoryFlag()); err != nil {
 		return nil, err
 	}
 	before := c.countIO("read_bytes")
