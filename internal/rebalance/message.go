@@ -87,6 +87,8 @@ type Status struct {
 	Fetched uint64
 	// Transfer describes the records that the node is copying. It is zero before release 0.7.
 	Transfer Transfer
+	// Records counts the records that the node stores. It is 0 before release 0.7.
+	Records uint64
 }
 
 // Transfer describes the records that a node is copying for a topology change.
@@ -186,10 +188,10 @@ func readHashes(r *wire.Reader) []ring.Hash {
 }
 
 // Append appends the encoding of s to dst: the version, the flags, View and PendingView (8 bytes each), the
-// other numbers as varints in field order, the length-prefixed progress, the sightings if there are any, and Fetched and
-// Transfer unless they are zero.
+// other numbers as varints in field order, the length-prefixed progress, the sightings if there are any, Fetched unless it is 0, and
+// Transfer and Records unless both are zero.
 func (s Status) Append(dst []byte) []byte {
-	hasTransfer := s.Transfer != Transfer{}
+	hasTransfer := s.Transfer != Transfer{} || s.Records > 0
 	flags := packFlags(
 		s.Registered, s.Synced, s.WantsToJoin, s.SyncedWithPresent, s.NeedsAbsent, len(s.Sightings) > 0, s.Fetched > 0, hasTransfer)
 	dst = append(dst, encodingVersion, flags)
@@ -205,7 +207,7 @@ func (s Status) Append(dst []byte) []byte {
 		dst = binary.AppendUvarint(dst, s.Fetched)
 	}
 	if t := s.Transfer; hasTransfer {
-		dst = appendNumbers(dst, t.Copied, t.Left, t.RecordRate, t.ByteRate)
+		dst = appendNumbers(dst, t.Copied, t.Left, t.RecordRate, t.ByteRate, s.Records)
 	}
 	return dst
 }
@@ -239,6 +241,7 @@ func DecodeStatus(b []byte) (Status, error) {
 	}
 	if flags&128 != 0 {
 		s.Transfer = Transfer{Copied: r.Uvarint(), Left: r.Uvarint(), RecordRate: r.Uvarint(), ByteRate: r.Uvarint()}
+		s.Records = r.Uvarint()
 	}
 	r.RejectIf(version < encodingVersion)
 	err := r.Err()

@@ -27,9 +27,23 @@ type Share struct {
 	Responding   bool   `json:"answers"` // whether the node responded; if not, its sizes are estimates
 }
 
-// copyRate is a rough estimate of how many bytes per second a new node copies while the cluster serves
-// requests.
-const copyRate = 8 << 20
+// A node spends time on each record that it copies, and on each of its bytes on disk. These rates per second are for an idle node
+// with two cores. See "Rebuild time" in docs/sizing.md.
+const (
+	copyRecordRate = 50_000
+	copyByteRate   = 40e6
+)
+
+// estimateReplicaSeconds returns how long a node takes to copy an average partition replica of the given size in bytes.
+func (p *planner) estimateReplicaSeconds(replicas map[kv.NodeID]int, size float64) float64 {
+	records := replicaSize(replicas, func(id kv.NodeID) (uint64, bool) {
+		if status := p.findNode(id).Status; status != nil {
+			return status.Records, status.Records > 0
+		}
+		return 0, false
+	})
+	return records/copyRecordRate + size/copyByteRate
+}
 
 // computeShares computes how much data each node holds before and after the change.
 func (p *planner) computeShares(next *ring.Layout) {
@@ -51,7 +65,7 @@ func (p *planner) computeShares(next *ring.Layout) {
 		}
 	}
 	slices.SortFunc(members, func(a, b ring.Member) int { return compareNames(a.Name, b.Name) })
-	var most uint64
+	most := 0
 	for _, m := range members {
 		s := Share{Name: m.Name, Zone: m.Zone, Weight: m.Weight, Replicas: before[m.ID], NextReplicas: after[m.ID]}
 		s.Bytes = uint64(size * float64(s.Replicas))
@@ -71,9 +85,9 @@ func (p *planner) computeShares(next *ring.Layout) {
 		p.plan.Replicas += s.NextReplicas
 		p.plan.Moved += incoming[m.ID]
 		p.plan.Bytes += fetched
-		most = max(most, fetched)
+		most = max(most, incoming[m.ID])
 	}
-	p.plan.Seconds = float64(most) / copyRate
+	p.plan.Seconds = float64(most) * p.estimateReplicaSeconds(before, size)
 }
 
 // warnOfWait warns about unreachable members, and says whether the change will wait for them.

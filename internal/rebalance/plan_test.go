@@ -33,7 +33,7 @@ func newState(t *testing.T, members, newcomers string) ClusterState {
 			Status: &Status{Free: 80 * gigabyte},
 		}
 		if i < len(strings.Fields(members)) {
-			n.Status.Bytes = gigabyte
+			n.Status.Bytes, n.Status.Records = gigabyte, 5_000_000
 			first = append(first, n.Member)
 		}
 		k.All = append(k.All, n)

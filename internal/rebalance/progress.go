@@ -130,8 +130,8 @@ func (s Situation) bytesToCopy(now, next *ring.Layout, n int) (bytes uint64) {
 	return bytes
 }
 
-// replicaSize returns the average size in bytes of one partition replica, over the nodes that reported their
-// data size.
+// replicaSize returns the average size of one partition replica, in bytes or records, over the nodes that reported
+// their data size.
 func replicaSize(replicas map[kv.NodeID]int, holds func(kv.NodeID) (uint64, bool)) float64 {
 	var bytes uint64
 	var count int

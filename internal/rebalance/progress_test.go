@@ -56,7 +56,9 @@ func TestProgress(t *testing.T) {
 		t.Errorf("with a stalled member: %+v", e)
 	}
 
-	want := Status{View: 1, PendingView: 2, Start: 3, Synced: true, Free: 4, MaxN: 5, Progress: now, Fetched: 6, Transfer: fourth.Transfer}
+	want := Status{
+		View: 1, PendingView: 2, Start: 3, Synced: true, Free: 4, MaxN: 5, Progress: now, Fetched: 6, Transfer: fourth.Transfer, Records: 7,
+	}
 	got, err := DecodeStatus(want.Append(nil))
 	if err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("%v: read\n%+v, wrote\n%+v", err, got, want)

@@ -89,6 +89,9 @@ func (h layoutHolder) Learn(from kv.NodeID, view ring.View, pending ring.Prospec
 func (l layoutService) statusWithSizes() rebalance.Status {
 	s := l.currentStatus()
 	s.Bytes, s.MaxN = l.store.Size(), uint64(l.store.MaxN())
+	for p := range l.views.Durable().Partitions() {
+		s.Records += l.store.CountBelow(uint16(p), kv.MaxN+1)
+	}
 	s.Progress = l.repairs.rebalancer.Progress()
 	s.Free = math.MaxInt64 // report unlimited free space unless the store measures it
 	if l.opts.Storage.Free != nil {
