@@ -87,6 +87,35 @@ func TestQuotaOverHTTP(t *testing.T) {
 	}
 }
 
+// A few large values among many small ones count once, however many other buckets have a quota. The list of buckets, the
+// doctor's source and the refusal agree on the size.
+func TestQuotaWithMixedSizes(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 1)
+	n := nodes[0]
+	for i := range 300 {
+		expectStatus(t, n, fmt.Sprintf("PUT /kv/mixed/d%03d v", i), nil, http.StatusOK)
+	}
+	for i := range 3 {
+		expectStatus(t, n, fmt.Sprintf("PUT /kv/mixed/p%03d %s", i, strings.Repeat("x", 100_000)), nil, http.StatusOK)
+	}
+	const size = 300*5 + 3*100_004
+	for i := range 200 {
+		setQuota(t, n, fmt.Sprint("tenant", i), `{"quota": "1MB"}`)
+	}
+	setQuota(t, n, "mixed", fmt.Sprintf(`{"quota": %d}`, size+1))
+	scrapeUntil(t, n, fmt.Sprintf(`starling_bucket_used_bytes{bucket="mixed"} %d`, size))
+	want := fmt.Sprintf(`{"keys":303,"bytes":%d,"exact":true}`, size)
+	if got := expectStatus(t, n, "GET /buckets?usage=true", nil, http.StatusOK); !strings.Contains(got, want) {
+		t.Errorf("the list lacks %s: %.500s", want, got)
+	}
+	expectStatus(t, n, "PUT /kv/mixed/k v", nil, http.StatusOK)
+	awaitQuota(t, nodes, "mixed", true)
+	if got := expectStatus(t, n, "PUT /kv/mixed/l v", nil, http.StatusInsufficientStorage); !strings.Contains(got, "294 KiB of 294 KiB") {
+		t.Errorf("the refusal lacks the size: %s", got)
+	}
+}
+
 func TestQuotaOfRedisDatabase(t *testing.T) {
 	t.Parallel()
 	nodes, name := startModes(t, resp.StandaloneMode), "redis-0~one"

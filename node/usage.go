@@ -21,6 +21,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/monitor"
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/usage"
+	"github.com/starling-kv/starling/node/usage/totals"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -31,19 +32,21 @@ const measureTimeout = 8 * time.Second
 type usageService struct {
 	*Node
 
-	meter, quotaMeter *usage.Meter
+	meter  *usage.Meter
+	totals *totals.Tracker
 }
 
 func newUsageService(n *Node) usageService {
-	isLWW := func(name string) bool {
+	tracker := totals.NewTracker(n.Store(), func() time.Time { return n.Clock().Now().Time() }, n.Buckets, n.running.Done())
+	n.ObserveCommits(tracker.NoteCommit)
+	return usageService{n, n.newMeter(), tracker}
+}
+
+func (n *Node) newMeter() *usage.Meter {
+	return usage.NewMeter(n.Store(), n.Clock(), func(name string) bool {
 		e, ok := n.Buckets().Get(name)
 		return ok && e.Policy() == bucket.LWW
-	}
-	hasQuota := func(name string) bool {
-		e, ok := n.Buckets().Get(name)
-		return ok && e.Quota != 0
-	}
-	return usageService{n, usage.NewMeter(n.Store(), n.Clock(), isLWW, hasQuota), usage.NewMeter(n.Store(), n.Clock(), isLWW, hasQuota)}
+	})
 }
 
 // dataLayout returns the oldest layout in use. During a rebalancing, only its owners have all the data.
@@ -64,29 +67,46 @@ func (u usageService) MeasureNode(ctx context.Context, q admin.UsageQuery) (sche
 	if !u.Registered() || u.Tracker().Stats().OutOfSync > 0 {
 		return schema.NodeUsage{}, httpd.NotReady("it is catching up, and may lack keys")
 	}
-	out := schema.NodeUsage{Layout: layout.Hash().String()}
-	if !slices.Contains(q.Nodes, u.ID()) {
-		return out, nil
+	var assigned []bool
+	if slices.Contains(q.Nodes, u.ID()) {
+		assigned = usage.AssignPartitions(layout, q.Nodes, u.ID())
 	}
-	if assigned := usage.AssignPartitions(layout, q.Nodes, u.ID()); q.OnlyQuotas {
-		out.Buckets, err = u.quotaMeter.MeasureQuotas(ctx, u.running.Done(), assigned, u.Buckets())
-	} else {
-		out.Buckets, err = u.meter.Measure(ctx, u.running.Done(), assigned)
+	counted, err := u.totals.Measure(ctx, assigned)
+	if err != nil {
+		return schema.NodeUsage{}, err
 	}
+	// A partial count after a restart would lift the quota of a full bucket. The node therefore declines to take part, so that
+	// other replicas take over.
+	if q.OnlyQuotas && len(q.Nodes) == 0 && counted.IsStarting {
+		return schema.NodeUsage{}, httpd.NotReady("it has just started, and is still counting its keys")
+	}
+	out := schema.NodeUsage{Layout: layout.Hash().String(), Buckets: counted.Buckets}
+	others := counted.Partial // a lower bound never refuses a write wrongly, unlike a sample
+	if !q.OnlyQuotas && assigned != nil {
+		others, err = u.meter.Measure(ctx, u.running.Done(), assigned, slices.Sorted(maps.Keys(counted.Buckets)))
+	}
+	maps.DeleteFunc(out.Buckets, func(_ string, found schema.Usage) bool { return found == schema.Usage{Exact: true} })
+	maps.Copy(out.Buckets, others)
 	return out, err
 }
 
 // MeasureCluster returns the usage of each bucket, and why some members did not contribute to it.
 func (u usageService) MeasureCluster(ctx context.Context) (buckets map[string]schema.Usage, silent map[string]string, err error) {
 	m, err := u.measureMembers(ctx, false)
-	return m.buckets, m.silent, err
+	if err != nil {
+		return nil, nil, err
+	}
+	return usage.Sum(m.layout, m.asked, m.reports, u.countReplicas), m.silent, nil
 }
 
-// measurement is the sum of the members' reports.
+// measurement holds the members' reports.
 type measurement struct {
-	buckets map[string]schema.Usage
+	layout  *ring.Layout
+	asked   []kv.NodeID // the members among which the partitions were divided
+	reports map[kv.NodeID]schema.NodeUsage
 	silent  map[string]string
-	hasGaps bool // some partitions were assigned to a member that then failed, or to none
+	// isStarting says that no member has finished its first count, so the reports may be far too low.
+	isStarting bool
 }
 
 func (u usageService) measureMembers(ctx context.Context, onlyQuotas bool) (measurement, error) {
@@ -97,10 +117,13 @@ func (u usageService) measureMembers(ctx context.Context, onlyQuotas bool) (meas
 	// First find the members that are able to measure, so that they can take over the partitions of the others.
 	silent, q := make(map[string]string), admin.UsageQuery{OnlyQuotas: onlyQuotas}
 	q.Nodes = slices.Sorted(maps.Keys(u.gatherUsage(ctx, layout, q, statusTimeout, silent)))
+	isStarting := onlyQuotas && len(q.Nodes) == 0
+	if isStarting { // use the counts so far, so that one large bucket does not suspend the quotas of all others
+		clear(silent)
+		q.Nodes = slices.Sorted(maps.Keys(u.gatherUsage(ctx, layout, admin.UsageQuery{}, statusTimeout, silent)))
+	}
 	reports := u.gatherUsage(ctx, layout, q, measureTimeout, silent)
-	return measurement{
-		buckets: usage.Sum(layout, q.Nodes, reports, u.countReplicas), silent: silent, hasGaps: len(reports) < max(len(q.Nodes), 1),
-	}, nil
+	return measurement{layout: layout, asked: q.Nodes, reports: reports, silent: silent, isStarting: isStarting}, nil
 }
 
 func (u usageService) countReplicas(name string) int {

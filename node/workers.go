@@ -45,6 +45,7 @@ func (n *Node) listWorkers(p phase) []background.Worker {
 			{Name: "token_uses", Run: n.trackTokenUses, Owner: &n.storeWriters},
 			{Name: "redis_roster", Run: n.trackRedisNodes, Skip: n.redis == nil || n.cfg.Redis.Mode == resp.NoMode},
 			{Name: "history", Run: n.recordHistory},
+			{Name: "bucket_totals", Run: n.sizes.totals.Run},
 			{Name: "quotas", Run: n.sizes.trackQuotas},
 			{Name: "readiness", Run: inspector{n}.awaitReady},
 			certificateWatch,

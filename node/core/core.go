@@ -162,6 +162,7 @@ type Core struct {
 	client         *peer.Client
 	storeSender    atomic.Pointer[peer.Client] // the same client, for the commit goroutine, which starts before Connect
 	commitReaper   atomic.Pointer[reap.Reaper] // likewise the garbage collector
+	commitObserver atomic.Pointer[CommitObserver]
 	peers          *peer.Server
 	courier        *rebalance.Syncer
 	feeder         *antientropy.Feeder
@@ -245,12 +246,22 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	return c, nil
 }
 
-// noteCommit passes a change to the garbage collector. Its first scan finds the changes from before it existed.
+// noteCommit passes a change to the garbage collector and the observer. Their first scans find the changes from before they existed.
 func (c *Core) noteCommit(partition uint16, key kv.Key, old, next *kv.Record) {
 	if reaper := c.commitReaper.Load(); reaper != nil {
 		reaper.NoteCommit(partition, key, old, next)
 	}
+	c.noteQuotaDemand(key.Bucket)
+	if observe := c.commitObserver.Load(); observe != nil {
+		(*observe)(partition, key, old, next)
+	}
 }
+
+// A CommitObserver receives the changes of local records, like [storage.Options.OnCommit].
+type CommitObserver func(partition uint16, key kv.Key, old, next *kv.Record)
+
+// ObserveCommits passes all later changes to fn, which replaces any earlier observer.
+func (c *Core) ObserveCommits(fn CommitObserver) { c.commitObserver.Store(&fn) }
 
 func (c *Core) openViews() (err error) {
 	if c.opts.FormerID != 0 {

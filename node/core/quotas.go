@@ -7,21 +7,39 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/dustin/go-humanize"
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
-// quotaUsage holds the estimated sizes of the buckets that have a quota.
+// quotaUsage holds the measured sizes of the buckets that have a quota.
 type quotaUsage struct {
 	bytes atomic.Pointer[map[string]uint64] // by bucket; the map is never modified
 	// storedFull names the buckets that had reached their quotas when the sizes were last stored.
 	storedFull []string
+	isNeeded   atomic.Bool // see [Core.TakeQuotaDemand]
 }
 
 // QuotaUsage returns the latest sizes of the buckets that have a quota. The caller must not modify the map.
 func (c *Core) QuotaUsage() map[string]uint64 { return *c.quotaUsage.bytes.Load() }
+
+// TakeQuotaDemand reports whether this node has checked or stored a write to a bucket with a quota since the last call.
+func (c *Core) TakeQuotaDemand() bool { return c.quotaUsage.isNeeded.Swap(false) }
+
+// noteQuotaDemand records a write to a bucket for TakeQuotaDemand. It reports whether the bucket's size is being measured.
+func (c *Core) noteQuotaDemand(name string) bool {
+	sizes := c.quotaUsage.bytes.Load()
+	if sizes == nil { // the store can commit before the sizes are loaded
+		return false
+	}
+	_, isMeasured := (*sizes)[name]
+	if isMeasured && !c.quotaUsage.isNeeded.Load() {
+		c.quotaUsage.isNeeded.Store(true)
+	}
+	return isMeasured
+}
 
 // SetQuotaUsage replaces the sizes by which this node enforces quotas. It stores them whenever a bucket has crossed its quota,
 // so that a restart does not lift the quota until the next measurement. Calls must not overlap.
@@ -81,11 +99,14 @@ func (s spaceChecker) CheckDisk() error { return s.core.replica.CheckDisk() }
 
 // CheckQuota returns an error if a bucket has reached the given multiple of its quota.
 func (s spaceChecker) CheckQuota(name string, multiple uint64) error {
-	if !s.core.hasReachedQuota(name, multiple) {
+	if !s.core.noteQuotaDemand(name) || !s.core.hasReachedQuota(name, multiple) {
 		return nil
 	}
+	e, _ := s.core.Buckets().Get(name)
+	used := s.core.QuotaUsage()[name]
 	return &kv.Error{
 		Code: kv.CodeOverQuota, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: "bucket " + name + " has reached its quota: delete data, or raise the quota with starling bucket set " + name + " --quota SIZE",
+		Message: "bucket " + name + " has reached its quota, with " + humanize.IBytes(used) + " of " + humanize.IBytes(e.Quota) +
+			": delete data, or raise the quota with starling bucket set " + name + " --quota SIZE",
 	}
 }

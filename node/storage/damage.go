@@ -54,6 +54,7 @@ func (s *Store) emptyCache() error {
 		s.cache.Reset()
 		s.live.Reset()
 		s.segments.Reset()
+		s.unreported.Add(1)
 		return false, r.err
 	}})
 }

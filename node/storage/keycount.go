@@ -2,6 +2,7 @@ package storage
 
 import (
 	"errors"
+	"fmt"
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage/keys"
@@ -25,7 +26,7 @@ func (s *Snapshot) ScanKeys(bucket, after string, fn func(entry kv.Slot, own *kv
 		}
 		at, err := keys.ParseAddress(key)
 		if slot := (kv.Slot{Partition: at.Slot.Partition, Key: at.Slot.Key.Own()}); err == nil && slot != loaded {
-			own, err = s.getRecord(slot)
+			own, err = s.Get(slot)
 			loaded = slot
 		}
 		if err != nil {
@@ -35,7 +36,58 @@ func (s *Snapshot) ScanKeys(bucket, after string, fn func(entry kv.Slot, own *kv
 	})
 }
 
-func (s *Snapshot) getRecord(slot kv.Slot) (kv.Record, error) {
+// ScanIndex is like [Snapshot.ScanKeys], but reads no records, and skips damaged entries.
+func (s *Snapshot) ScanIndex(bucket, after string, fn func(entry kv.Slot) error) error {
+	if s.indexErr != nil {
+		return s.indexErr
+	}
+	from, to := keys.IndexRange(bucket, "", after)
+	return s.engine.Scan(from, to, func(key, _ []byte) error {
+		if at, err := keys.ParseAddress(key); err == nil {
+			return fn(at.Slot)
+		}
+		return nil
+	})
+}
+
+// ItemsOf is [Store.ItemsOf] in the snapshot.
+func (s *Snapshot) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
+	if s.indexErr != nil {
+		return kv.Items{}, s.indexErr
+	}
+	key := keys.ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")}).Bytes()
+	payload, err := s.engine.Get(key)
+	if errors.Is(err, ErrNotFound) {
+		return kv.Items{}, nil
+	}
+	if err == nil {
+		payload, err = keys.Unseal(key, payload)
+	}
+	if err != nil {
+		return kv.Items{}, err
+	}
+	return decodeItems(payload)
+}
+
+// ScanItems calls fn with all items of a collection in name order. It stops with [ErrCorrupt] at a damaged record. If fn
+// returns an error, the scan stops and returns it.
+func (s *Snapshot) ScanItems(own kv.Slot, kind kv.ItemKind, fn func(item string, r kv.Record) error) error {
+	from, to := keys.ItemsRange(own.Partition, own.Key, kind, "")
+	return s.engine.Scan(from, to, func(key, envelope []byte) error {
+		at, err := keys.ParseAddress(key)
+		if err != nil {
+			return s.store.wrapReadError(at, fmt.Errorf("%w: %w", ErrCorrupt, err))
+		}
+		r, err := s.decodeRecord(at, key, envelope)
+		if err != nil {
+			return err
+		}
+		return fn(at.Slot.Key.Item, r.record)
+	})
+}
+
+// Get returns the record in slot, or the zero Record if there is none.
+func (s *Snapshot) Get(slot kv.Slot) (kv.Record, error) {
 	at := keys.SlotAddress(slot)
 	key := at.Bytes()
 	envelope, err := s.engine.Get(key)
@@ -51,32 +103,22 @@ func (s *Snapshot) getRecord(slot kv.Slot) (kv.Record, error) {
 
 // ShowsItems reports whether the collection of an entry from [Snapshot.ScanKeys] has an item that was written at or after since.
 func (s *Snapshot) ShowsItems(entry kv.Slot, since kv.HLC) (bool, error) {
-	key := keys.ItemsAddress(entry).Bytes()
-	payload, err := s.engine.Get(key)
-	if err == nil {
-		payload, err = keys.Unseal(key, payload)
+	own := kv.Slot{Partition: entry.Partition, Key: entry.Key.Own()}
+	summary, err := s.ItemsOf(own, entry.Key.Kind)
+	if err == nil && summary.Records == 0 { // the disk has lost the summary that the index entry refers to
+		return false, ErrNotFound
 	}
-	if err != nil {
-		return false, err
-	}
-	summary, err := decodeItems(payload)
 	if n, known := summary.Count(since); known || err != nil {
 		return n > 0, err
 	}
-	if n, ok := s.store.CountLive(kv.Slot{Partition: entry.Partition, Key: entry.Key.Own()}, entry.Key.Kind, summary, since); ok {
+	if n, ok := s.store.CountLive(own, entry.Key.Kind, summary, since); ok {
 		return n > 0, nil // the collection has not changed since the snapshot
 	}
-	from, to := keys.ItemsRange(entry.Partition, entry.Key.Own(), entry.Key.Kind, "")
-	err = s.engine.Scan(from, to, func(key, envelope []byte) error {
-		at, err := keys.ParseAddress(key)
-		if err != nil {
-			return err
-		}
-		r, err := s.decodeRecord(at, key, envelope)
-		if err == nil && r.record.Shows(since) {
+	err = s.ScanItems(own, entry.Key.Kind, func(_ string, r kv.Record) error {
+		if r.Shows(since) {
 			return errFound
 		}
-		return err
+		return nil
 	})
 	if errors.Is(err, errFound) {
 		return true, nil

@@ -205,6 +205,7 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 	if lost {
 		// The caches may still hold records that the disk has lost.
 		r.losses++
+		r.s.unreported.Add(1)
 		r.written.reset()
 		r.s.cache.Reset()
 		r.s.live.Reset()

@@ -27,3 +27,7 @@ func (r *round) reportCommitted() {
 	}
 	r.reports = slices.Delete(r.reports, 0, len(r.reports))
 }
+
+// UnreportedChanges counts the events that may have changed records without a call of [Options.OnCommit]: disk damage and
+// failed commits. State that was derived from those calls must be rebuilt when the count rises.
+func (s *Store) UnreportedChanges() uint64 { return s.unreported.Load() }

@@ -25,13 +25,28 @@ type Snapshot struct {
 // Snapshot returns a snapshot, together with the Merkle trees of the given partitions at the same point in
 // time. The commit goroutine must not call it.
 func (s *Store) Snapshot(partitions []uint16) (*Snapshot, []merkle.Tree, error) {
-	snapshot, trees := &Snapshot{store: s}, make([]merkle.Tree, len(partitions))
-	var failed error
-	err := s.runTask(task{run: func(*round) (bool, error) { // runs between two commits, when the Merkle trees match the engine
+	var newest map[uint16]recent.Offset
+	trees := make([]merkle.Tree, len(partitions))
+	snapshot, err := s.SnapshotWith(func() {
 		for i, p := range partitions {
 			trees[i] = s.Tree(p, 0)
 		}
-		snapshot.newest = s.recent.findNewest(partitions)
+		newest = s.recent.findNewest(partitions)
+	})
+	if err != nil {
+		return nil, nil, err
+	}
+	snapshot.newest = newest
+	return snapshot, trees, nil
+}
+
+// SnapshotWith returns a snapshot, and has the commit goroutine call fn at the same point in time. The Merkle trees then
+// match the snapshot, and [Options.OnCommit] has reported exactly the changes that it includes. fn must not block.
+func (s *Store) SnapshotWith(fn func()) (*Snapshot, error) {
+	snapshot := &Snapshot{store: s}
+	var failed error
+	err := s.runTask(task{run: func(*round) (bool, error) { // runs between two commits
+		fn()
 		snapshot.indexErr = s.index.readyError()
 		snapshot.engine, failed = s.engine.Snapshot()
 		return false, nil
@@ -40,9 +55,9 @@ func (s *Store) Snapshot(partitions []uint16) (*Snapshot, []merkle.Tree, error) 
 		if snapshot.engine != nil {
 			snapshot.Release()
 		}
-		return nil, nil, err
+		return nil, err
 	}
-	return snapshot, trees, nil
+	return snapshot, nil
 }
 
 // Release frees the snapshot. Reads that begin later return [ErrClosed].

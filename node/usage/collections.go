@@ -2,6 +2,7 @@ package usage
 
 import (
 	"errors"
+	"time"
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -13,7 +14,7 @@ const (
 	removedPerItem = 4       // how many removed items a scan may pass for each live one, before it turns to the live index
 	bytesPerItem   = 1 << 10 // reading this much data uses as much of the budget as one more item
 	maxTallies     = 10_000
-	maxTallyAge    = 2 * MaxPause // after a longer pause between two measurements, all passes start again
+	maxTallyAge    = 2 * time.Minute // after a longer pause between two measurements, all passes start again
 )
 
 type collectionID struct {

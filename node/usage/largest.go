@@ -29,7 +29,7 @@ func (s *survey) findLargestKeys() (err error) {
 			continue
 		}
 		err = s.store.ScanItemCounts(uint16(p), func(own kv.Key, items kv.Items) error {
-			if items.Shown >= minLargeItems && (s.only == nil || slices.Contains(s.only, own.Bucket)) {
+			if items.Shown >= minLargeItems && !s.isSkipped(own.Bucket) {
 				found = append(found, largeKey{kv.Slot{Partition: uint16(p), Key: own}, items.Shown})
 			}
 			if len(found) == 2*maxLargest {

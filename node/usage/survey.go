@@ -4,6 +4,7 @@ import (
 	"errors"
 	"maps"
 	"math"
+	"slices"
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
@@ -71,7 +72,7 @@ type survey struct {
 	*Meter
 
 	assigned []bool     // the partitions to measure
-	only     []string   // the buckets to measure; nil for all
+	skipped  []string   // the sorted names of the buckets to leave out
 	largest  []largeKey // nil until findLargestKeys has run
 	now      kv.HLC
 	stop     <-chan struct{}
@@ -89,12 +90,18 @@ func (s *survey) checkStopped() error {
 	}
 }
 
+func (s *survey) isSkipped(bucket string) bool {
+	_, found := slices.BinarySearch(s.skipped, bucket)
+	return found
+}
+
 // measureBuckets returns the usage of every bucket that may have keys in the assigned partitions.
 func (s *survey) measureBuckets() (map[string]schema.Usage, error) {
 	buckets, sharing, err := s.listBuckets()
 	if err != nil {
 		return nil, err
 	}
+	buckets = slices.DeleteFunc(buckets, s.isSkipped)
 	result := make(map[string]schema.Usage)
 	for len(buckets) > 0 && err == nil {
 		buckets, err = s.measureBatch(buckets, sharing, result)
@@ -140,9 +147,6 @@ func (s *survey) measureBatch(buckets []string, sharing int, result map[string]s
 // listBuckets returns the buckets in the key index, and how many of them exceed the smallest sample. Only
 // those share the budgets, so that thousands of tiny buckets do not make the estimate of a large one worse.
 func (s *survey) listBuckets() (names []string, sharing int, err error) {
-	if s.only != nil {
-		return s.only, len(s.only), nil
-	}
 	from, end := keys.SpaceIndex.Range()
 	for {
 		entries := 0
@@ -154,7 +158,9 @@ func (s *survey) listBuckets() (names []string, sharing int, err error) {
 				return s.checkStopped()
 			}
 			_, from = keys.IndexRange(at.Slot.Key.Bucket, "", "") // skip the rest of the bucket
-			sharing++
+			if !s.isSkipped(at.Slot.Key.Bucket) {
+				sharing++
+			}
 			return errEnough
 		})
 		if !errors.Is(err, errEnough) {
@@ -285,9 +291,7 @@ func (s *survey) measureKey(slot kv.Slot, lww bool, maxItems int) (schema.Usage,
 		u.Keys = 1
 		values, _ := record.Visible(s.now.Time())
 		for _, v := range values {
-			if u.Bytes += v.Value.Length; s.hasQuota(slot.Key.Bucket) {
-				u.Bytes += measureAttributes(&v.Value)
-			}
+			u.Bytes += v.Value.Length
 		}
 	}
 	kinds, err := s.store.KindsOf(slot, message.ItemKinds)
@@ -306,13 +310,4 @@ func (s *survey) measureKey(slot kv.Slot, lww bool, maxItems int) (schema.Usage,
 	}
 	u.Bytes += u.Keys * uint64(len(slot.Key.Name))
 	return u, nil
-}
-
-// measureAttributes returns the size of a value's content type and metadata, which may far exceed that of its data.
-func measureAttributes(v *kv.Sibling) uint64 {
-	size := len(v.ContentType)
-	for _, m := range v.Meta {
-		size += len(m.Name) + len(m.Value)
-	}
-	return uint64(size)
 }

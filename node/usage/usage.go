@@ -1,17 +1,16 @@
 // Package usage estimates how many keys and bytes each bucket holds.
 //
 // Every partition is assigned to one of its replicas, so that each key counts once. Each node measures its
-// partitions with a [Meter], and [Sum] adds up the nodes' reports. Nodes do this only on request, and
-// periodically for the buckets that have a quota. Writes pay nothing.
+// partitions with a [Meter], and [Sum] adds up the nodes' reports. A bucket with a quota has exact totals,
+// which package totals maintains. Other buckets are measured only on request, so their writes pay nothing.
 //
-// A node measures a bucket in two steps. It first counts the key names: in the key index or, if the bucket
+// A meter measures a bucket in two steps. It first counts the key names: in the key index or, if the bucket
 // has too many, in a fraction of the Merkle leaves. It then reads a random sample of these keys, to learn how
 // many are not deleted and how large they are. A small bucket is read completely, and its figures are exact.
 package usage
 
 import (
 	"context"
-	"maps"
 	"math"
 	"slices"
 	"time"
@@ -46,13 +45,7 @@ func findFirst(owners, nodes []kv.NodeID) int {
 func Sum(
 	l *ring.Layout, asked []kv.NodeID, reports map[kv.NodeID]schema.NodeUsage, replicas func(bucket string) int,
 ) map[string]schema.Usage {
-	ranks := make([]int, l.Partitions()) // for each partition, the index of the owner that has measured it
-	for p := range ranks {
-		owners := l.Owners(ring.Partition(p))
-		if ranks[p] = findFirst(owners, asked); ranks[p] < 0 || reports[owners[ranks[p]]].Layout == "" {
-			ranks[p] = math.MaxInt
-		}
-	}
+	ranks := rankReporters(l, asked, reports)
 	total, sameLayout := make(map[string]schema.Usage), true
 	for _, report := range reports {
 		sameLayout = sameLayout && report.Layout == l.Hash().String()
@@ -72,6 +65,18 @@ func Sum(
 		total[name] = u
 	}
 	return total
+}
+
+// rankReporters returns, for each partition, the index of the owner that has measured it, or math.MaxInt if none has.
+func rankReporters(l *ring.Layout, asked []kv.NodeID, reports map[kv.NodeID]schema.NodeUsage) []int {
+	ranks := make([]int, l.Partitions())
+	for p := range ranks {
+		owners := l.Owners(ring.Partition(p))
+		if ranks[p] = findFirst(owners, asked); ranks[p] < 0 || reports[owners[ranks[p]]].Layout == "" {
+			ranks[p] = math.MaxInt
+		}
+	}
+	return ranks
 }
 
 func countBelow(values []int, limit int) (count int) {
@@ -102,30 +107,26 @@ const (
 	// therefore always up to date, and polling a large one takes little processor time.
 	reuseFactor = 50
 	maxReuse    = 10 * time.Second
-	// maxQuotaReuse replaces maxReuse for the measurements by which quotas are enforced.
-	maxQuotaReuse = 4 * time.Second
 )
 
 // Meter measures the buckets in one node's store, and caches the result. It is safe for concurrent use.
 type Meter struct {
-	store    *storage.Store
-	clock    *kv.Clock
-	isLWW    func(bucket string) bool
-	hasQuota func(bucket string) bool
-	limits   limits
+	store  *storage.Store
+	clock  *kv.Clock
+	isLWW  func(bucket string) bool
+	limits limits
 
 	turn       chan struct{} // a lock for the fields below, for which a caller can stop waiting
 	partitions []bool
-	only       []string
+	skipped    []string
 	result     map[string]schema.Usage
 	expiry     time.Time
 	tallies    map[collectionID]tally
 }
 
-// NewMeter returns a meter for a store. isLWW reports whether a bucket's policy is last write wins. If hasQuota
-// is true for a bucket, its size includes the attributes of its values.
-func NewMeter(store *storage.Store, clock *kv.Clock, isLWW, hasQuota func(bucket string) bool) *Meter {
-	return &Meter{store: store, clock: clock, isLWW: isLWW, hasQuota: hasQuota, limits: defaultLimits, turn: make(chan struct{}, 1)}
+// NewMeter returns a meter for a store. isLWW reports whether a bucket's policy is last write wins.
+func NewMeter(store *storage.Store, clock *kv.Clock, isLWW func(bucket string) bool) *Meter {
+	return &Meter{store: store, clock: clock, isLWW: isLWW, limits: defaultLimits, turn: make(chan struct{}, 1)}
 }
 
 // ListBuckets returns the sorted names of the buckets that have records in the store, including tombstones.
@@ -134,26 +135,12 @@ func (m *Meter) ListBuckets() ([]string, error) {
 	return names, err
 }
 
-// Measure returns the usage of the buckets that have keys in the given partitions. The caller must not modify
-// the result.
+// Measure returns the usage of the buckets that have keys in the given partitions, except for those in the sorted list
+// skipped. The caller must not modify the result.
 //
 // ctx limits only the wait for another caller's measurement. A measurement that has begun continues until
 // stop is closed, so that a retry finds its result even if the disk is too slow for one request.
-func (m *Meter) Measure(ctx context.Context, stop <-chan struct{}, partitions []bool) (map[string]schema.Usage, error) {
-	return m.measureCached(ctx, &survey{Meter: m, assigned: partitions, stop: stop}, maxReuse)
-}
-
-// MeasureQuotas is like [Meter.Measure], but measures only the buckets that have a quota in t. A meter caches one result, so
-// each of the two methods should have a meter of its own.
-func (m *Meter) MeasureQuotas(
-	ctx context.Context, stop <-chan struct{}, partitions []bool, t bucket.Table,
-) (map[string]schema.Usage, error) {
-	only := slices.AppendSeq([]string{}, maps.Keys(ListQuotas(t)))
-	slices.Sort(only)
-	return m.measureCached(ctx, &survey{Meter: m, assigned: partitions, only: only, stop: stop}, maxQuotaReuse)
-}
-
-func (m *Meter) measureCached(ctx context.Context, s *survey, maxAge time.Duration) (map[string]schema.Usage, error) {
+func (m *Meter) Measure(ctx context.Context, stop <-chan struct{}, partitions []bool, skipped []string) (map[string]schema.Usage, error) {
 	select {
 	case m.turn <- struct{}{}:
 		defer func() { <-m.turn }()
@@ -161,18 +148,18 @@ func (m *Meter) measureCached(ctx context.Context, s *survey, maxAge time.Durati
 		return nil, context.Cause(ctx)
 	}
 	begun := time.Now()
-	if begun.Before(m.expiry) && slices.Equal(s.assigned, m.partitions) && slices.Equal(s.only, m.only) {
+	if begun.Before(m.expiry) && slices.Equal(partitions, m.partitions) && slices.Equal(skipped, m.skipped) {
 		return m.result, nil
 	}
 	if begun.Sub(m.expiry) > maxTallyAge {
 		m.tallies = nil
 	}
-	s.now, s.visited = m.clock.Now(), make(map[collectionID]tally)
+	s := &survey{Meter: m, assigned: partitions, skipped: skipped, now: m.clock.Now(), stop: stop, visited: make(map[collectionID]tally)}
 	result, err := s.measureBuckets()
 	if err != nil {
 		return nil, err
 	}
 	m.tallies = s.visited
-	m.partitions, m.only, m.result, m.expiry = s.assigned, s.only, result, time.Now().Add(min(reuseFactor*time.Since(begun), maxAge))
+	m.partitions, m.skipped, m.result, m.expiry = partitions, skipped, result, time.Now().Add(min(reuseFactor*time.Since(begun), maxReuse))
 	return result, nil
 }

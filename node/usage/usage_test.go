@@ -31,7 +31,7 @@ func fillMeter(t *testing.T, live map[kv.Key]bool) *Meter {
 	if err := store.RaiseSchema(kv.SchemaItems); err != nil {
 		t.Fatal(err)
 	}
-	m := NewMeter(store, kv.NewClock(time.Now), func(string) bool { return false }, func(name string) bool { return name == "limited" })
+	m := NewMeter(store, kv.NewClock(time.Now), func(string) bool { return false })
 	storeKeys(t, m, live, kv.ValueOf([]byte("0123456789")))
 	return m
 }
@@ -72,7 +72,7 @@ func storeKeys(t *testing.T, m *Meter, live map[kv.Key]bool, content kv.Sibling)
 func measureAgain(t *testing.T, m *Meter) map[string]schema.Usage {
 	t.Helper()
 	m.expiry = time.Now()
-	got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions))
+	got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -102,12 +102,11 @@ func TestMeasureSkewedCollection(t *testing.T) {
 	}
 }
 
-func TestAttributesCountTowardQuotas(t *testing.T) {
-	m, value := fillMeter(t, nil), kv.ValueOf([]byte("v"))
-	value.ContentType, value.Meta = "a/b", []kv.Meta{{Name: "n", Value: "1234"}}
-	storeKeys(t, m, map[kv.Key]bool{{Bucket: "limited", Name: "k"}: true, {Bucket: "free", Name: "k"}: true}, value)
-	if got := measureAgain(t, m); got["limited"].Bytes != 10 || got["free"].Bytes != 2 {
-		t.Errorf("got %+v", got)
+func TestMeasureSkipsBuckets(t *testing.T) {
+	m := fillMeter(t, map[kv.Key]bool{{Bucket: "limited", Name: "k"}: true, {Bucket: "free", Name: "k"}: true})
+	got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions), []string{"limited"})
+	if err != nil || len(got) != 1 || got["free"].Bytes != 11 {
+		t.Errorf("got %+v, %v", got, err)
 	}
 }
 
@@ -131,7 +130,7 @@ func TestMeasurePastLimits(t *testing.T) {
 			names: budget{least: maxNames, most: maxNames}, keys: budget{total: 2000, least: 10, most: 500},
 			items: budget{least: 8, most: 8}, leafRecords: 5000,
 		}
-		got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions))
+		got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions), nil)
 		if err != nil || len(got) != 104 {
 			t.Fatalf("%d buckets, %v", len(got), err)
 		}
@@ -156,7 +155,7 @@ func TestMeasureManyBuckets(t *testing.T) {
 	}
 	m := fillMeter(t, live)
 	m.limits.keys = budget{total: 10, least: 10, most: 10}
-	got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions))
+	got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions), nil)
 	if err != nil || len(got) != 25 {
 		t.Fatalf("%d buckets, %v", len(got), err)
 	}
@@ -169,23 +168,23 @@ func TestMeasureManyBuckets(t *testing.T) {
 
 func TestMeasureReusesResult(t *testing.T) {
 	m, all := fillMeter(t, map[kv.Key]bool{{Bucket: "b", Name: "k"}: true}), slices.Repeat([]bool{true}, testPartitions)
-	if _, err := m.Measure(t.Context(), nil, all); err != nil {
+	if _, err := m.Measure(t.Context(), nil, all, nil); err != nil {
 		t.Fatal(err)
 	}
 	stopped := make(chan struct{}) // makes any new measurement fail
 	close(stopped)
 	m.expiry = time.Now().Add(time.Hour)
-	if got, err := m.Measure(t.Context(), stopped, all); err != nil || got["b"].Keys != 1 {
+	if got, err := m.Measure(t.Context(), stopped, all, nil); err != nil || got["b"].Keys != 1 {
 		t.Errorf("the result was not reused: %v, %v", got, err)
 	}
-	if _, err := m.Measure(t.Context(), stopped, make([]bool, testPartitions)); err == nil {
+	if _, err := m.Measure(t.Context(), stopped, make([]bool, testPartitions), nil); err == nil {
 		t.Error("the result was reused for other partitions")
 	}
 }
 
-// Whichever nodes take part, the sum counts each partition once, and is exact only if none was left out.
-func TestSum(t *testing.T) {
-	members := make([]ring.Member, 5)
+func computeLayout(t *testing.T, nodes int) *ring.Layout {
+	t.Helper()
+	members := make([]ring.Member, nodes)
 	for i := range members {
 		members[i] = ring.Member{ID: kv.NodeID(i + 1), Name: fmt.Sprint("n", i+1), Address: fmt.Sprint("host:", i+1), Weight: 1}
 	}
@@ -193,6 +192,12 @@ func TestSum(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	return l
+}
+
+// Whichever nodes take part, the sum counts each partition once, and is exact only if none was left out.
+func TestSum(t *testing.T) {
+	l := computeLayout(t, 5)
 	for _, nodes := range [][]kv.NodeID{{1, 2, 3, 4, 5}, {1, 3, 5}, {2}} {
 		reports := make(map[kv.NodeID]schema.NodeUsage)
 		for _, id := range nodes {
@@ -217,6 +222,50 @@ func TestSum(t *testing.T) {
 	}
 }
 
+// A bucket with one replica has most of its data on node 1. The loss of another node neither multiplies nor forgets any bytes.
+func TestQuotaSumsCarryOverMissingPartitions(t *testing.T) {
+	l := computeLayout(t, 3)
+	var sums QuotaSums
+	sizes := map[string]uint64{"b": 0}
+	for i, step := range []struct {
+		bytes       map[kv.NodeID]uint64
+		otherLayout kv.NodeID
+		want        uint64
+	}{
+		{bytes: map[kv.NodeID]uint64{1: 900, 2: 10, 3: 50}, want: 960},
+		{bytes: map[kv.NodeID]uint64{1: 900, 2: 10}, want: 960},
+		{bytes: map[kv.NodeID]uint64{1: 1000, 2: 10}, want: 1060},
+		{bytes: map[kv.NodeID]uint64{1: 100, 2: 10}, want: 160},
+		{want: 160},
+		{bytes: map[kv.NodeID]uint64{1: 100, 2: 10, 3: 5}, want: 115},
+		{bytes: map[kv.NodeID]uint64{1: 100, 2: 10, 3: 105}, otherLayout: 3, want: 115},
+	} {
+		reports := make(map[kv.NodeID]schema.NodeUsage)
+		for id, bytes := range step.bytes {
+			report := schema.NodeUsage{Layout: l.Hash().String(), Buckets: map[string]schema.Usage{"b": {Bytes: bytes}}}
+			if id == step.otherLayout {
+				report.Layout = "other"
+			}
+			reports[id] = report
+		}
+		var ok bool
+		sizes, ok = sums.Update(l, slices.Sorted(maps.Keys(reports)), reports, func(string) int { return 1 }, sizes)
+		if sizes["b"] != step.want || ok != (len(reports) > 0) {
+			t.Errorf("step %d: %d bytes, %v, want %d", i, sizes["b"], ok, step.want)
+		}
+	}
+}
+
+func TestRestoreUncounted(t *testing.T) {
+	sizes := map[string]uint64{"counted": 10, "full": 10, "grown": 200}
+	RestoreUncounted(sizes, map[string]uint64{"counted": 100, "full": 100, "grown": 100}, map[kv.NodeID]schema.NodeUsage{
+		1: {Buckets: map[string]schema.Usage{"counted": {Bytes: 10, Exact: true}, "full": {Bytes: 10}, "grown": {Bytes: 200}}},
+	})
+	if want := map[string]uint64{"counted": 10, "full": 100, "grown": 200}; !maps.Equal(sizes, want) {
+		t.Errorf("got %v, want %v", sizes, want)
+	}
+}
+
 // A long queue counts once among many small keys, even if its front consists of removed items.
 func TestMeasureQueueAmongKeys(t *testing.T) {
 	live := make(map[kv.Key]bool)
@@ -227,7 +276,7 @@ func TestMeasureQueueAmongKeys(t *testing.T) {
 	}
 	m := fillMeter(t, live)
 	m.limits.keys, m.limits.items = budget{least: 100, most: 100}, budget{least: 8, most: 8}
-	got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions))
+	got, err := m.Measure(t.Context(), nil, slices.Repeat([]bool{true}, testPartitions), nil)
 	if want := 15.0 * (2000 + 1500); err != nil || math.Abs(float64(got["b"].Bytes)/want-1) > 0.05 {
 		t.Errorf("%+v, %v, want about %v bytes", got, err, want)
 	}

@@ -62,7 +62,7 @@ func bugs() []plantedBug {
 		matchBugs(), batchBugs(), transitionBugs(), lostVoteBugs(), overwriteBugs(), availabilityBugs(), markerBugs(), decisionBugs(),
 		hedgingBugs(),
 		earlyIDBugs(),
-		spaceBugs(), linkSetupBugs(),
+		spaceBugs(), quotaBugs(), linkSetupBugs(),
 		trackingBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(), scheduleBugs(),

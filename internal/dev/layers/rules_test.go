@@ -135,6 +135,7 @@ var layers = []layer{
 	{path: "internal/diagnostics/doctor", rank: 135, pure: true},
 	{path: "node/backups", rank: 135},
 	{path: "node/usage", rank: 135},
+	{path: "node/usage/totals", rank: 135},
 	{path: "node/internal/health", rank: 138},
 	{path: "node/core", rank: 138},
 	{path: "node/standby", rank: 139},

@@ -1,0 +1,313 @@
+package totals
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/storage"
+)
+
+// limits bound a tracker's memory, and the work of one step.
+type limits struct {
+	logBytes       int
+	scheduled      int // changes in all schedules, of 40 to 100 bytes each
+	cachedSizes    int
+	minCachedItems int
+	pageKeys       int
+	countTime      time.Duration
+}
+
+var defaultLimits = limits{
+	logBytes: 32 << 20, scheduled: 500_000, cachedSizes: 50_000, minCachedItems: minCachedItems, pageKeys: 256, countTime: stepPause,
+}
+
+// stepPause is the time between two steps in the background. It lets a step apply many changes together, and limits counts to
+// half of a processor.
+const stepPause = 50 * time.Millisecond
+
+// An account is the state of one bucket that has a quota. The commit goroutine uses only its atomic fields.
+type account struct {
+	name     string
+	isLWW    atomic.Bool
+	hasItems atomic.Bool // a count or a change has met a collection
+
+	complete   *ledger // nil until the first count has ended
+	count      *count  // nil unless the bucket is being counted
+	generation uint64  // changes whenever the bucket may have missed a change; no other bucket has the same
+}
+
+// findBestLedger returns the complete ledger, or else that of the first count. It is nil once the quota has been removed.
+func (b *account) findBestLedger() *ledger {
+	if b.complete == nil && b.count != nil {
+		return b.count.ledger
+	}
+	return b.complete
+}
+
+func (b *account) replaceKey(own kv.Slot, old, next keyState) {
+	if b.complete != nil {
+		b.complete.addKey(own.Partition, old, -1)
+		b.complete.addKey(own.Partition, next, 1)
+	}
+	// The count will read a later key with this change in it, so applying the change too would count it twice.
+	if b.count.hasPassed(own.Key.Name) {
+		b.count.addKey(own.Partition, old, -1)
+		b.count.addKey(own.Partition, next, 1)
+	}
+}
+
+func (b *account) appendLedgers(dst []*ledger) []*ledger {
+	if b.complete != nil {
+		dst = append(dst, b.complete)
+	}
+	if b.count != nil {
+		dst = append(dst, b.count.ledger)
+	}
+	return dst
+}
+
+func (b *account) markInexact() {
+	for _, l := range b.appendLedgers(nil) {
+		l.isInexact = true
+	}
+}
+
+// Tracker keeps the sizes of the buckets that have a quota. It is safe for concurrent use.
+type Tracker struct {
+	store   *storage.Store
+	clock   func() time.Time
+	buckets func() bucket.Table
+	stop    <-chan struct{}
+	limits  limits
+
+	accounts atomic.Pointer[map[string]*account] // the map is never modified
+	wake     chan struct{}
+
+	logMu    sync.Mutex
+	log      changeLog
+	logStart int64 // no later than the time of the step that will apply the log, in Unix seconds
+
+	turn        chan struct{} // a lock for the fields below and the accounts, for which a caller can stop waiting
+	now         int64         // in Unix seconds
+	table       uint64        // the digest of the bucket table that the accounts reflect
+	unreported  uint64        // the last result of [storage.Store.UnreportedChanges]
+	generations uint64
+	spareLog    changeLog
+	ledgers     []*ledger
+	counting    []*account // the buckets that are being counted, in the order of their turns
+	sizes       map[kv.Slot]*sizeEntry
+	hasStarted  bool // every bucket that had a quota when the node started has been counted
+	recordsRead int  // by counts and by scans of collections
+}
+
+// NewTracker returns a tracker for a store. clock must return the time by which keys expire. Closing stop interrupts a step.
+func NewTracker(store *storage.Store, clock func() time.Time, buckets func() bucket.Table, stop <-chan struct{}) *Tracker {
+	t := &Tracker{
+		store: store, clock: clock, buckets: buckets, stop: stop, limits: defaultLimits,
+		wake: make(chan struct{}, 1), turn: make(chan struct{}, 1), sizes: make(map[kv.Slot]*sizeEntry),
+	}
+	t.accounts.Store(new(map[string]*account))
+	return t
+}
+
+// Run applies changes and continues counts until ctx ends. It sets no timer while there is nothing to do.
+func (t *Tracker) Run(ctx context.Context) {
+	for t.wakeWorker(); ; {
+		select {
+		case <-t.wake:
+		case <-ctx.Done():
+			return
+		}
+		_ = t.stepAndCall(ctx, func() {}) // the next call of Measure retries, and reports the error
+		if deadline.Sleep(ctx, stepPause) != nil {
+			return
+		}
+	}
+}
+
+func (t *Tracker) wakeWorker() {
+	select {
+	case t.wake <- struct{}{}:
+	default:
+	}
+}
+
+// Report is the result of [Tracker.Measure].
+type Report struct {
+	// Buckets has the usage of every bucket that has a quota and has been counted.
+	Buckets map[string]schema.Usage
+	// Partial has a lower bound for each of the others.
+	Partial map[string]schema.Usage
+	// IsStarting is true until the buckets that had a quota when the node started have been counted.
+	IsStarting bool
+}
+
+// Measure returns the current usage in the partitions for which assigned is true. Without partitions, it sets only IsStarting.
+func (t *Tracker) Measure(ctx context.Context, assigned []bool) (Report, error) {
+	r := Report{Buckets: make(map[string]schema.Usage), Partial: make(map[string]schema.Usage)}
+	err := t.stepAndCall(ctx, func() {
+		if r.IsStarting = !t.hasStarted; len(assigned) == 0 {
+			return
+		}
+		for name, b := range *t.accounts.Load() {
+			if u := b.findBestLedger().sumPartitions(assigned); b.complete != nil {
+				r.Buckets[name] = u
+			} else {
+				u.Exact = false
+				r.Partial[name] = u
+			}
+		}
+	})
+	return r, err
+}
+
+// stepAndCall runs one step, and then calls fn under the same lock.
+func (t *Tracker) stepAndCall(ctx context.Context, fn func()) error {
+	select {
+	case t.turn <- struct{}{}:
+		defer func() { <-t.turn }()
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+	t.now = max(t.now, t.clock().Unix())
+	t.updateAccounts()
+	t.advanceLedgers()
+	if err := t.catchUp(); err != nil {
+		return err
+	}
+	t.hasStarted = t.hasStarted || !slices.ContainsFunc(t.counting, func(b *account) bool { return b.complete == nil })
+	if len(t.counting) > 0 {
+		t.wakeWorker()
+	}
+	fn()
+	return nil
+}
+
+// updateAccounts follows the changes of quotas and conflict policies.
+func (t *Tracker) updateAccounts() {
+	table := t.buckets()
+	if table.Digest() == t.table {
+		return
+	}
+	t.table = table.Digest()
+	previous, accounts := *t.accounts.Load(), make(map[string]*account)
+	for name, e := range table.All() {
+		if e.Quota == 0 {
+			continue
+		}
+		b, lww := cmp.Or(previous[name], &account{name: name}), e.Policy() == bucket.LWW
+		if accounts[name] = b; b.isLWW.Swap(lww) != lww || previous[name] == nil {
+			t.invalidateAccount(b)
+		}
+	}
+	t.accounts.Store(&accounts)
+	for name, b := range previous {
+		if accounts[name] == nil {
+			b.complete, b.count = nil, nil
+		}
+	}
+	t.counting = slices.DeleteFunc(t.counting, func(b *account) bool { return b.count == nil })
+	maps.DeleteFunc(t.sizes, func(own kv.Slot, _ *sizeEntry) bool { return accounts[own.Key.Bucket] == nil })
+}
+
+// noteMissedChanges stops trusting what is known of a bucket, so that it is counted again.
+func (t *Tracker) noteMissedChanges(b *account) {
+	for _, l := range b.appendLedgers(nil) {
+		l.isInexact, l.renewAt = true, t.now
+	}
+	t.generations++
+	b.generation = t.generations
+}
+
+// invalidateAccount counts a bucket from its beginning, even if a count is running.
+func (t *Tracker) invalidateAccount(b *account) {
+	t.noteMissedChanges(b)
+	t.beginCount(b)
+}
+
+func (t *Tracker) invalidateAll() {
+	for _, b := range *t.accounts.Load() {
+		t.invalidateAccount(b)
+	}
+}
+
+func (t *Tracker) beginCount(b *account) {
+	if b.count == nil {
+		t.counting = append(t.counting, b)
+	}
+	b.count = &count{ledger: newLedger(t.now)}
+}
+
+// advanceLedgers applies the expiries that are due, and keeps the schedules within their limit.
+func (t *Tracker) advanceLedgers() {
+	for _, b := range *t.accounts.Load() {
+		if b.count == nil && t.now >= b.complete.renewAt {
+			t.beginCount(b)
+		}
+		t.ledgers = b.appendLedgers(t.ledgers)
+	}
+	scheduled := 0
+	for _, l := range t.ledgers {
+		l.advanceTo(t.now)
+		scheduled += l.scheduled
+	}
+	for scheduled > t.limits.scheduled {
+		largest := slices.MaxFunc(t.ledgers, func(a, b *ledger) int { return cmp.Compare(a.scheduled, b.scheduled) })
+		scheduled -= largest.scheduled
+		largest.shortenSchedule()
+		scheduled += largest.scheduled
+	}
+	t.ledgers = slices.Delete(t.ledgers, 0, len(t.ledgers))
+}
+
+// catchUp applies the log and continues the counts. It does not use the store if there is nothing to do.
+func (t *Tracker) catchUp() error {
+	if n := t.store.UnreportedChanges(); n != t.unreported {
+		t.unreported = n
+		t.invalidateAll()
+	}
+	t.logMu.Lock()
+	isIdle := t.log.isEmpty() && len(t.counting) == 0
+	t.logStart = t.now
+	t.logMu.Unlock()
+	if isIdle {
+		return nil
+	}
+	defer t.spareLog.reset()
+	snapshot, err := t.store.SnapshotWith(func() {
+		t.logMu.Lock()
+		defer t.logMu.Unlock()
+		t.log, t.spareLog = t.spareLog, t.log
+	})
+	if err == nil {
+		defer snapshot.Release()
+		if err = t.applyLog(snapshot, &t.spareLog); err == nil {
+			return t.advanceCounts(snapshot)
+		}
+	}
+	if !t.spareLog.isEmpty() {
+		t.invalidateAll()
+	}
+	return err
+}
+
+var errStopped = errors.New("the node is stopping")
+
+func (t *Tracker) checkStopped() error {
+	select {
+	case <-t.stop:
+		return errStopped
+	default:
+		return nil
+	}
+}
