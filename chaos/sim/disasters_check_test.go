@@ -27,6 +27,10 @@ type pointHistory struct {
 	// trustedFrom is when the last damage was repaired. Every point that begins later must be intact.
 	trustedFrom time.Duration
 	prunedAt    time.Duration
+	// keptFrom is when the last intact point of a follower began that read every replica. Later points must keep its unread records.
+	// If keptMayBeLost is set, there has been damage since, and they may report a gap instead.
+	keptFrom      time.Duration
+	keptMayBeLost bool
 }
 
 // writtenKey is a key that one client overwrites and deletes, with majority quorums.
@@ -191,7 +195,9 @@ func (r *disasterRun) noteSegment(f *runningFollower, report repository.PointRep
 		isComplete: len(report.Gaps) == 0 && report.Lagging == 0, unreachable: report.Unreachable,
 	}
 	if f.last = r.sched.Now(); p.isComplete && len(p.unreachable) == 0 {
-		f.allReadAt = p.began
+		if f.allReadAt = p.began; p.began >= r.trustedFrom {
+			r.keptFrom, r.keptMayBeLost = p.began, false
+		}
 	}
 	r.notePoint(p)
 }
@@ -213,9 +219,11 @@ func findPoint(ctx context.Context, v *repository.Repository, at time.Time) (rep
 	if err != nil {
 		return repository.Point{}, err
 	}
-	p, found := history.FindPoint(at)
-	if !found {
-		return p, fmt.Errorf("%w: %w", repository.ErrNoBackup, repository.ErrNoFile)
+	p, _, err := v.SelectPoint(ctx, history, at)
+	if errors.Is(err, repository.ErrNoBackup) {
+		return p, fmt.Errorf("%w: %w", err, repository.ErrNoFile)
+	} else if err != nil {
+		return p, err
 	}
 	return p, history.CheckPoint(p, at)
 }
@@ -269,8 +277,9 @@ func (r *disasterRun) restorePoint(ctx context.Context, name string, p *storedPo
 }
 
 // checkLatest checks --at latest while no client writes. It must have the writes of all points that are stored and intact. If a
-// follower runs, it must also have every write to a key whose own replicas, and whose bucket's, are readable.
-func (r *disasterRun) checkLatest() {
+// follower runs, it must also have every write to a key whose own replicas, and whose bucket's, are readable. An unread
+// key must keep the state that the repository had.
+func (r *disasterRun) checkLatest() *backup.Manifest {
 	quietFrom := r.sched.Now()
 	if r.follower != nil {
 		r.awaitFollower()
@@ -306,6 +315,14 @@ func (r *disasterRun) checkLatest() {
 		}
 		return 0
 	}, r.sched.Now())
+	r.checkRecords("kept", name, got, func(k *writtenKey) time.Duration {
+		// With more replicas, a backup takes the version of the minority that it reaches.
+		if k.n > 2 || (r.keptMayBeLost && !m.IsComplete()) {
+			return 0
+		}
+		return r.keptFrom
+	}, r.sched.Now())
+	return m
 }
 
 // checkEarlierPoints checks some of the stored points. It may also restore the last complete one into a new cluster.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/node/core"
@@ -46,6 +47,25 @@ func (r *disasterRun) startStandby() {
 	for limit := r.sched.Now() + 2*time.Minute; !s.holdsOnePoint(); r.wait(followEvery / 8) {
 		if r.sched.Now() > limit {
 			r.failf("promotion", "the nodes of a new standby do not reach the same point")
+		}
+	}
+}
+
+// checkStandbyReaches checks that one failed node of the primary does not keep the standby from the latest point.
+func (r *disasterRun) checkStandbyReaches(latest *backup.Manifest) {
+	down := len(slices.DeleteFunc(slices.Clone(r.machines), func(m *machine) bool { return !isDown(m) }))
+	if down > 1 || r.defaultN < 3 {
+		return
+	}
+	s := r.standby
+	isBehind := func(m *machine) bool {
+		p := s.standbys[m].LocalStatus().Point
+		return p == nil || p.Ended.Before(latest.Ended)
+	}
+	for limit := r.sched.Now() + time.Minute; slices.ContainsFunc(s.machines, isBehind); r.wait(followEvery / 4) {
+		if r.sched.Now() > limit {
+			m := s.machines[slices.IndexFunc(s.machines, isBehind)]
+			r.failf("standby", "%s does not reach the latest point: %s", m.name, s.standbys[m].LocalStatus().Problem)
 		}
 	}
 }

@@ -59,7 +59,7 @@ func TestDisasters(t *testing.T) {
 // when a change to the simulation makes a seed draw another history.
 func TestDisasterRegressions(t *testing.T) {
 	trials.SkipUnlessSlow(t)
-	for _, seed := range []uint64{1, 9, 15, 19, 31, 79, 145} {
+	for _, seed := range []uint64{1, 4, 9, 15, 19, 31, 44, 50, 79, 145} {
 		t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) { runDisaster(t, seed) })
 	}
 }
@@ -84,6 +84,8 @@ type disasterRun struct {
 	standby        *standbyCluster
 	defaultN       int
 	hasWrongClocks bool
+	// hasLongOutage selects [disasterRun.playLongOutage]. It is set for the even seeds.
+	hasLongOutage bool
 	// ahead is how far the true time, which the nodes and the store have, is ahead of [time.Now].
 	ahead time.Duration
 
@@ -120,7 +122,7 @@ func newDisasterRun(t *testing.T, seed uint64) *disasterRun {
 	}
 	r := &disasterRun{linearRun: &linearRun{rng: rng}, t: t, store: newObjectStore(seed), counts: make(map[string]int)}
 	nodes := pickOne(rng, 3, 3, 4, 5, 5)
-	r.hasWrongClocks = r.oneIn(2)
+	r.hasWrongClocks, r.hasLongOutage = r.oneIn(2), seed%2 == 0
 	r.defaultN, r.ahead = min(nodes, pickOne(rng, 3, 3, 3, 3, 2, 5)), pickOne(rng, 0, 0, 0, r.drawClockError())
 	r.world = r.newCluster(sched, seed, 0, nodes)
 	r.store.ahead, r.store.archive = r.ahead, newObjectStore(seed)
@@ -201,7 +203,16 @@ func (r *disasterRun) playHistory() {
 	if r.oneIn(2) {
 		r.createBackup(false)
 	}
-	r.startFollower()
+	if r.startFollower(); r.hasLongOutage {
+		r.playLongOutage()
+	} else {
+		r.playSteps()
+	}
+	r.checkEarlierPoints()
+	r.promoteStandby()
+}
+
+func (r *disasterRun) playSteps() {
 	steps := 3 + r.rng.IntN(2)
 	standbyFrom := r.rng.IntN(steps)
 	for i := range steps {
@@ -214,8 +225,34 @@ func (r *disasterRun) playHistory() {
 		r.writeKeys(2 + r.rng.IntN(4))
 		r.checkLatest()
 	}
-	r.checkEarlierPoints()
-	r.promoteStandby()
+}
+
+// playLongOutage stores writes that only the follower's segments have, and then keeps nodes down while the operator's work goes on.
+func (r *disasterRun) playLongOutage() {
+	r.startStandby()
+	r.writeKeys(len(r.keys))
+	r.awaitFollower()
+	r.changeOutage()
+	for range 2 + r.rng.IntN(2) {
+		r.startWrites(r.rng.IntN(8), followEvery)
+		pickOne(r.rng, r.runScheduledBackup, r.runScheduledBackup, r.crashFollower, r.crashFollower, r.damageRepository, r.damageRepository,
+			r.changeOutage)()
+		r.writeKeys(2 + r.rng.IntN(4))
+		r.checkStandbyReaches(r.checkLatest())
+	}
+}
+
+// crashFollower replaces the follower without a last point, perhaps after a scheduled backup.
+func (r *disasterRun) crashFollower() {
+	r.logEventf("%s crashes", r.follower.name)
+	r.store.crashed.Store(r.follower.name, nil)
+	r.follower.stop()
+	r.follower = nil
+	if r.writeKeys(r.rng.IntN(4)); !r.oneIn(4) {
+		r.createBackup(false)
+		r.checkLatest()
+	}
+	r.startFollower()
 }
 
 // runCommand runs an operator's command, and the clusters until it returns.
@@ -300,6 +337,7 @@ func (r *disasterRun) pruneRepository() {
 
 // runningFollower is one run of starling backup follow.
 type runningFollower struct {
+	name   string
 	stop   context.CancelFunc
 	isDone bool
 	err    error
@@ -314,7 +352,7 @@ func (r *disasterRun) startFollower() {
 	now, wrongBy := r.drawToolClock()
 	r.logEventf("%s starts, with a clock that is wrong by %v", name, wrongBy)
 	ctx, stop := context.WithCancel(r.lifetime)
-	f := &runningFollower{stop: stop, last: r.sched.Now()}
+	f := &runningFollower{name: name, stop: stop, last: r.sched.Now()}
 	r.follower = f
 	network := &adminNetwork{w: r.world, name: name}
 	post := func(event string, do func()) { r.sched.Post(name+" "+event, func(uint64) { do() }) }
@@ -395,6 +433,9 @@ func (r *disasterRun) damageRepository() {
 	}
 	r.logEventf("DAMAGE to %d files in %q, missing: %v", len(files), dir, isMissing)
 	r.damagedAt, r.trustedFrom = r.sched.Now(), math.MaxInt64
+	if r.keptMayBeLost = true; dir != "packs/" && dir != "index/" {
+		r.keptFrom = 0 // nothing shows the loss of the last segments or of the last backup
+	}
 	if r.counts["damage"]++; dir == "packs/" && isMissing && r.oneIn(2) {
 		r.createBackup(false) // a listing shows the loss, so the backup must be whole without any repair
 		p := r.points[r.findLastBackup()]
@@ -405,8 +446,7 @@ func (r *disasterRun) damageRepository() {
 	if err := r.runCommand(r.verifyRepository); err != nil {
 		r.logEventf("verify fails")
 		r.counts["repairs"]++
-		r.createBackup(true)
-		r.points[r.findLastBackup()].mustBeIntact = true
+		r.repairRepository(dir)
 	}
 	r.trustedFrom = r.sched.Now()
 	switch r.rng.IntN(3) {
@@ -415,6 +455,27 @@ func (r *disasterRun) damageRepository() {
 	case 1:
 		r.runScheduledBackup()
 	}
+}
+
+// repairRepository takes a full backup, or only records the damage, so that the follower starts over.
+func (r *disasterRun) repairRepository(damagedDir string) {
+	if !r.hasLongOutage || damagedDir != "packs/" || r.oneIn(2) {
+		r.createBackup(true)
+		r.points[r.findLastBackup()].mustBeIntact = true
+		return
+	}
+	if err := r.runCommand(func(ctx context.Context, name string) error {
+		v := r.store.openRepository(name)
+		last, err := v.Choose(ctx, "")
+		if err != nil {
+			return err
+		}
+		return v.NoteDamage(ctx, last)
+	}); err != nil {
+		r.failf("availability", "the damage cannot be recorded: %v", err)
+	}
+	r.wait(followEvery)
+	r.awaitFollower()
 }
 
 // verifyRepository does the work of starling backup verify, both for the latest backup and with --at latest.

@@ -21,6 +21,8 @@ import (
 
 // objectStore holds the files of a simulated repository. It is safe for concurrent use.
 type objectStore struct {
+	crashed sync.Map // the names of the clients whose requests no longer arrive
+
 	seed  uint64
 	ahead time.Duration // of the store's clock
 	// archive, if not nil, receives every file too, and never loses one.
@@ -92,7 +94,7 @@ func (c *objectClient) awaitStore(ctx context.Context, request string) error {
 	if err := deadline.Sleep(ctx, time.Millisecond+time.Duration(id%uint64(10*time.Millisecond))); err != nil {
 		return err
 	}
-	if c.isUnreachable.Load() {
+	if _, hasCrashed := c.store.crashed.Load(c.name); hasCrashed || c.isUnreachable.Load() {
 		return errors.New("connection refused")
 	}
 	return nil

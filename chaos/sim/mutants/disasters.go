@@ -4,6 +4,7 @@ package main
 func disasterBugs() []plantedBug {
 	const repository, cluster, standby = "internal/backup/repository/", "internal/backup/cluster/", "node/standby/"
 	const whole, newest = "after a repair, all later points are whole", "the latest restore point is the newest one"
+	const kept = "a record that could not be read never counts as deleted"
 	plant := func(name, breaks, seed string, first edit, others ...edit) plantedBug {
 		return plantedBug{
 			name: "in a disaster, " + name, breaks: breaks, pkg: "./chaos/sim", test: "TestDisasterRegressions/" + seed,
@@ -28,6 +29,10 @@ func disasterBugs() []plantedBug {
 			edit{cluster + "create.go", "if s.hasUnreachable() {", "if false {"}),
 		plant("the last point skips a node that has returned", "a planned switch loses no write", "79",
 			edit{cluster + "create.go", "if s.hasUnreachable() {", "if false {"}),
+		plant("a backup ignores the unread records in segments", kept, "4",
+			edit{repository + "inherit.go", "l.rest = &h", "clear(h.chains); l.rest = &h"}),
+		plant("a repair drops the unread records", kept, "50",
+			edit{repository + "inherit.go", "return e.Err != nil ||", "return e.Err != nil || e.Generation < b.Generation ||"}),
 		plant("a follower continues in an emptied repository", whole, "145",
 			edit{repository + "pass.go", "generation != f.generation", "generation > f.generation"}),
 		{

@@ -31,6 +31,18 @@ func restorePointBugs() []plantedBug {
 			new: "kept.HasOwnN ||",
 		},
 		{
+			name: "unread records hold back the rank of a point", breaks: "the latest restore point is the newest one",
+			pkg: repository, test: "TestCompleteBackupHidesNoLaterPoint", file: "internal/backup/repository/tail.go",
+			old: "return cmp.Or(p.ReadAt, p.Oldest) }",
+			new: "return p.Oldest }",
+		},
+		{
+			name: "lost records with n=1 stop a standby", breaks: "a gap affects only the records that were not read",
+			pkg: repository, test: "TestLostUnreadRecordsAreGap", file: "internal/backup/repository/tail.go",
+			old: "return m.Parts[p].UnreadN != 0 &&",
+			new: "return false &&",
+		},
+		{
 			name: "a restore point claims the writes of unread records", breaks: complete,
 			pkg: repository, test: "TestFollowKeepsUnreadRecords", file: "internal/backup/repository/unread.go",
 			old: "next.began = earlier.began",
