@@ -117,9 +117,10 @@ type (
 
 // The levels of [List.Detail]: see [message.Detail].
 const (
-	DetailMetadata = message.DetailMetadata
-	DetailValues   = message.DetailValues
-	DetailItems    = message.DetailItems
+	DetailMetadata  = message.DetailMetadata
+	DetailValues    = message.DetailValues
+	DetailItems     = message.DetailItems
+	DetailItemSizes = message.DetailItemSizes
 )
 
 // Types for changing the items of collections, such as set members and hash fields.

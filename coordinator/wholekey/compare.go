@@ -26,6 +26,8 @@ type comparison struct {
 	// rewrites also writes the data that the key seems to have. Without a home, a failed write may have left that data on a
 	// single replica.
 	rewrites bool
+	// lacksValues says that the key is known to have no values, so they need not be read.
+	lacksValues bool
 
 	present Contents // the key's values and expiry, without its items
 	itemSum uint64   // the sum of the hashes of the key's items
@@ -35,7 +37,7 @@ type comparison struct {
 // readKey reads the key's values, and its collections of the given kinds.
 func (c *comparison) readKey(ctx context.Context, kinds []kv.ItemKind) error {
 	c.items = newItemDiff(c.To.Items)
-	if !c.rewrites {
+	if !c.rewrites && !c.lacksValues {
 		got, err := c.reader.Get(ctx, coordinator.Get{Options: c.options, Key: c.Key})
 		if err != nil {
 			return err

@@ -1,5 +1,5 @@
 // Package wholekey writes the whole contents of keys: their values, collections and expiry. Bucket copies, imports, restores
-// of deleted data and rewinds all use it.
+// of deleted data and rewinds all use it. [Writer.WritePage] runs the writes of one request of an import, copy or drop.
 //
 // Invariants:
 //   - A key is never cleared first. Data that the old and the new contents share stays visible throughout.

@@ -1,32 +1,49 @@
 package wholekey
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"slices"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
+// Source is a key to copy.
+type Source struct {
+	Bucket string
+	// ListedKey is the key as a listing has shown it. Only its name is required.
+	coordinator.ListedKey
+}
+
+// Key returns the source's key.
+func (s *Source) Key() kv.Key { return kv.Key{Bucket: s.Bucket, Name: s.Name} }
+
+// IsPlain reports whether the listing has shown values and no collections.
+func (s *Source) IsPlain() bool { return s.Values > 0 && s.Items == 0 }
+
 // Copy makes one key equal to another, and reports whether that changed it. If missing is true, it leaves an existing key
 // unchanged.
-func (w Writer) Copy(ctx context.Context, o coordinator.Options, from, to kv.Key, missing bool) (changed bool, err error) {
-	wanted, err := w.readSource(ctx, o, from)
+func (w Writer) Copy(ctx context.Context, from Source, to Target, missing bool) (changed bool, err error) {
+	o := to.Options
+	wanted, err := w.readSource(ctx, o, &from)
 	switch {
 	case err != nil:
 		return false, err
 	case !missing:
 		o.W = coordinator.Quorum
-		step := Step{Changes: []Change{{Key: to, To: wanted}}}
-		out, err := w.writeStep(ctx, o, step, writeMode{atomicBytes: bulkStepBytes, marksParts: true})
+		step := Step{Changes: []Change{{Key: to.Key, To: wanted}}}
+		out, err := w.writeStep(ctx, o, step, writeMode{atomicBytes: bulkStepBytes, marksParts: true, old: to.old})
 		return out.Changed, err
 	case len(wanted.Values) > 1: // siblings take several writes, which could replace a value that a client writes meanwhile
 		return false, errors.New("the key has siblings: write a value that replaces them, or copy without --missing")
 	case !wanted.Exists():
 		return false, nil
 	}
-	return w.createKey(ctx, Target{Options: o, Key: to, NoDefaultTTL: true}, wanted)
+	return w.createKey(ctx, Target{Options: o, Key: to.Key, NoDefaultTTL: true}, wanted)
 }
 
 // createKey gives a missing key contents with at most one value, and reports whether the key was missing.
@@ -47,12 +64,22 @@ func (w Writer) createKey(ctx context.Context, t Target, c Contents) (bool, erro
 	return w.Fill(ctx, t, Part{Contents: c})
 }
 
-func (w Writer) readSource(ctx context.Context, o coordinator.Options, key kv.Key) (Contents, error) {
+// readSource returns the contents of a key. Only a key with collections needs a procedure, which reads them at one point in time.
+func (w Writer) readSource(ctx context.Context, o coordinator.Options, from *Source) (c Contents, err error) {
+	key := from.Key()
 	b, err := w.Store.BucketOf(key)
 	if err != nil {
-		return Contents{}, err
+		return c, err
 	}
-	c, err := w.Procedures.ReadKey(ctx, o, key)
+	if values := w.takeListedValues(o, &b, from); len(values) > 0 {
+		return Contents{Values: values}, nil
+	}
+	if from.IsPlain() {
+		c, err = w.readLoneValue(ctx, o, key)
+	}
+	if err == nil && !c.Exists() { // the key may also have got a collection since the listing
+		c, err = w.Procedures.ReadKey(ctx, o, key)
+	}
 	if err != nil || b.Policy() == bucket.LWW {
 		return c, err
 	}
@@ -62,4 +89,36 @@ func (w Writer) readSource(ctx context.Context, o coordinator.Options, key kv.Ke
 		c.Values = ConvertValues(got.Values)
 	}
 	return c, err
+}
+
+// takeListedValues returns the values that the listing has brought, or nothing if they cannot take the place of a read.
+func (w Writer) takeListedValues(o coordinator.Options, b *bucket.Entry, from *Source) []kv.Op {
+	defaults := w.Store.Defaults()
+	hasMajority := o.AnyN || (b.R == "" && cmp.Or(defaults.R, coordinator.Quorum).IsMajority(b.NOrDefault(defaults.N)))
+	if from.Read == nil || !from.IsPlain() || !hasMajority {
+		return nil
+	}
+	for _, v := range from.Read.Values {
+		// With last write wins, the copy of a counter gets the metadata of the value that it adds to. The listing lacks that.
+		if _, notNumber := kv.ParseNumber(string(v.Data)); v.Value.External || (notNumber == nil && b.Policy() == bucket.LWW) {
+			return nil
+		}
+	}
+	return ConvertValues(slices.Clone(from.Read.Values))
+}
+
+// readLoneValue returns the newest value of a key, or nothing if the key may also have collections.
+func (w Writer) readLoneValue(ctx context.Context, o coordinator.Options, key kv.Key) (Contents, error) {
+	o.R = coordinator.Quorum
+	got, err := w.Store.Query(ctx, coordinator.Query{Options: o, Key: key, Counts: message.ItemKinds})
+	if err != nil || !got.Own.Exists {
+		return Contents{}, err
+	}
+	for _, count := range got.Counts {
+		if !count.Known || count.Len() > 0 {
+			return Contents{}, nil
+		}
+	}
+	value := kv.Op{Verb: kv.VerbSet, Value: got.Own.Data, ContentType: got.Own.ContentType, Meta: got.Own.Meta, Ends: got.Expiry}
+	return Contents{Values: []kv.Op{value}}, nil
 }

@@ -25,12 +25,14 @@ type Procedures interface {
 	FillKey(ctx context.Context, o coordinator.Options, key kv.Key, ops []kv.Op, isFirst bool) (bool, error)
 }
 
-// Target is a key whose gaps are to be filled.
+// Target is a key to write.
 type Target struct {
 	Options coordinator.Options
 	Key     kv.Key
 	// NoDefaultTTL keeps the bucket's default TTL from applying to data without an expiry.
 	NoDefaultTTL bool
+
+	old oldKey // set by [Writer.WritePage]
 }
 
 // Part is the data of one call of [Writer.Fill]. It has at most one value. The head of a list or stream must be its first item.

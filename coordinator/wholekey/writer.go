@@ -26,7 +26,9 @@ type Store interface {
 	KindsOf(ctx context.Context, o coordinator.Options, key kv.Key) ([]kv.ItemKind, error)
 	Put(ctx context.Context, p coordinator.Put) (coordinator.PutResult, error)
 	Mutate(ctx context.Context, m coordinator.Mutation) (coordinator.MutationResult, error)
+	Batch(ctx context.Context, all []*coordinator.Request)
 	Run(ctx context.Context, p coordinator.Procedure) ([]byte, error)
+	ProceduresPerKey() int
 	BucketOf(key kv.Key) (bucket.Entry, error)
 	Defaults() coordinator.Defaults
 	StartJournal(ctx context.Context, id uint32, bucket, prefix string)
@@ -39,6 +41,8 @@ type Writer struct {
 	Clock *kv.Clock
 	// Procedures serves [Writer.Copy] and [Writer.Fill].
 	Procedures Procedures
+	// WidePages has room for [MaxWidePages] elements, and all writers of a node share it. If it is nil, no page is wide.
+	WidePages chan struct{}
 }
 
 // Now returns the time by which expiries are judged, in Unix milliseconds.
@@ -46,16 +50,17 @@ func (w Writer) Now() int64 { return w.Clock.EndAfter(0) }
 
 // writeMode holds the differences between the callers of [Writer.writeStep].
 type writeMode struct {
-	atomicBytes  int  // a larger step is written in parts
-	mustBeAtomic bool // fail instead of writing in parts
-	rewrites     bool // see [comparison.rewrites]
-	marksParts   bool // see [UnfinishedCopy]
+	atomicBytes  int    // a larger step is written in parts
+	mustBeAtomic bool   // fail instead of writing in parts
+	rewrites     bool   // see [comparison.rewrites]
+	marksParts   bool   // see [UnfinishedCopy]
+	old          oldKey // that of the [Target], for a step with one change
 }
 
 // Replace gives a key the contents, atomically if they are small and have no siblings.
-func (w Writer) Replace(ctx context.Context, key kv.Key, to Contents) error {
-	step := Step{Changes: []Change{{Key: key, To: to}}}
-	_, err := w.writeStep(ctx, coordinator.Options{}, step, writeMode{atomicBytes: bulkStepBytes, rewrites: true})
+func (w Writer) Replace(ctx context.Context, t Target, to Contents) error {
+	step := Step{Changes: []Change{{Key: t.Key, To: to}}}
+	_, err := w.writeStep(ctx, t.Options, step, writeMode{atomicBytes: bulkStepBytes, rewrites: true, old: t.old})
 	return err
 }
 
@@ -117,11 +122,7 @@ func (w Writer) writeKeys(
 			Change: &change, reader: w.Store, options: w.chooseOptions(o, b, &change), hasTTL: b.TTL != 0, rewrites: mode.rewrites && !b.HasHomes,
 			isLinked: b.IsLinked(),
 		}
-		kinds, err := w.Store.KindsOf(ctx, diff.options, change.Key)
-		if err == nil {
-			err = diff.readKey(ctx, kinds)
-		}
-		if err != nil {
+		if err := w.readTarget(ctx, diff, mode.old); err != nil {
 			return out, err
 		}
 		if !diff.checkGuard(w.Now(), &out) {
@@ -136,6 +137,19 @@ func (w Writer) writeKeys(
 		}
 	}
 	return out, nil
+}
+
+// readTarget reads the data that the key of a comparison has now.
+func (w Writer) readTarget(ctx context.Context, diff *comparison, old oldKey) error {
+	if old.isFresh() {
+		diff.lacksValues = old.lacksValues
+		return diff.readKey(ctx, old.kinds)
+	}
+	kinds, err := w.Store.KindsOf(ctx, diff.options, diff.Key)
+	if err != nil {
+		return err
+	}
+	return diff.readKey(ctx, kinds)
 }
 
 // chooseOptions returns options that reach the key's data, whatever replication factor it was written with.
@@ -176,7 +190,7 @@ func (w Writer) removeIfExpired(ctx context.Context, key kv.Key, written Content
 	if !hasPassed(written.expiry(), w.Now()) {
 		return nil
 	}
-	return w.Replace(ctx, key, Contents{Values: written.Values})
+	return w.Replace(ctx, Target{Key: key}, Contents{Values: written.Values})
 }
 
 // countFitting returns how many of the leading operations fit into one mutation.

@@ -22,6 +22,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/bucket"
@@ -176,7 +177,7 @@ func newServer(tb testing.TB, store data.KV, change ...func(*Options)) *Server {
 		Usage: fakeUsage{}, Overview: &fakeOverview{},
 		Compact: func(_, _ bool) schema.Compaction { return schema.Compaction{} }, LinkSetup: fakeLinkSetup{},
 		ServeLink: acceptLinkCall,
-		Copy:      func(_ context.Context, _ coordinator.Options, _, _ kv.Key, _ bool) (bool, error) { return true, nil },
+		Copy:      func(_ context.Context, _ wholekey.Source, _ wholekey.Target, _ bool) (bool, error) { return true, nil },
 		Buckets:   &fakeBuckets{table: tableWithBucket(tb, "b", bucket.Change{})}, Defaults: coordinator.Defaults{N: 3},
 		Audit: audit.New(zap.NewNop()), LogLevel: new(zap.NewAtomicLevel()),
 		Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(), Log: zap.NewNop(), Timeout: time.Minute,

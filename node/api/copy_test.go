@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/kv"
 )
@@ -23,7 +24,7 @@ func TestCopying(t *testing.T) {
 	}}
 	var once sync.Once
 	n := startServer(t, store, withAccess(table), func(o *Options) {
-		o.Copy = func(_ context.Context, _ coordinator.Options, from, to kv.Key, _ bool) (_ bool, err error) {
+		o.Copy = func(_ context.Context, from wholekey.Source, to wholekey.Target, _ bool) (_ bool, err error) {
 			once.Do(func() { err = &kv.Error{Code: kv.CodeTimeout} }) // fail once, so that the handler has to retry
 			if err != nil {
 				return false, err
@@ -31,7 +32,7 @@ func TestCopying(t *testing.T) {
 			if from.Name == "b" {
 				return false, errors.New("no room")
 			}
-			return from == kv.Key{Bucket: "more", Name: "a"} && to == kv.Key{Bucket: "b", Name: "a"}, nil
+			return from.Key() == kv.Key{Bucket: "more", Name: "a"} && to.Key == kv.Key{Bucket: "b", Name: "a"}, nil
 		}
 	})
 	may := func(role access.Role, bucket string) string {

@@ -94,7 +94,7 @@ type detailer struct {
 }
 
 func (d *detailer) isFull() bool {
-	return d != nil && (d.recordBytes >= pageBytes || d.valueBytes >= message.MaxListedBytes)
+	return d != nil && (d.recordBytes >= pageBytes || (d.level != message.DetailItemSizes && d.valueBytes >= message.MaxListedBytes))
 }
 
 func (d *detailer) addTo(s *message.NameState, l *storage.ListEntry) {
@@ -111,7 +111,7 @@ func (d *detailer) addTo(s *message.NameState, l *storage.ListEntry) {
 	}
 	for i := 0; i < len(l.Items) && d.level >= message.DetailItems; i++ {
 		if s.Has(l.Items[i].Kind) {
-			s.Size += d.replica.estimateCollection(l.Slot, l.Items[i])
+			s.Size += d.replica.estimateCollection(l.Slot, l.Items[i], d.level)
 		}
 	}
 }
@@ -127,9 +127,15 @@ func measureRecord(rec kv.Record, level message.Detail) int {
 }
 
 // estimateCollection estimates the bytes of a collection from its first items, up to the size of a page.
-func (r *Replica) estimateCollection(own kv.Slot, c storage.Collection) int {
-	const sampledItems, usualItemBytes = 16, 256
-	if c.Records <= sampledItems && !kv.IsChunked(c.Kind) { // too small to be worth a read
+func (r *Replica) estimateCollection(own kv.Slot, c storage.Collection, level message.Detail) int {
+	const usualItemBytes, maxMeasuredItems = 256, 128
+	sampledItems := uint64(16)
+	switch isMeasured := level >= message.DetailItemSizes && message.HasItemValues(c.Kind); {
+	case isMeasured && c.Records > maxMeasuredItems:
+		return message.MaxListedBytes
+	case isMeasured:
+		sampledItems = maxMeasuredItems
+	case c.Records <= sampledItems && !kv.IsChunked(c.Kind): // too small to be worth a read
 		return int(c.Records) * usualItemBytes
 	}
 	var count, size uint64
@@ -140,7 +146,7 @@ func (r *Replica) estimateCollection(own kv.Slot, c storage.Collection) int {
 		}
 		return nil
 	})
-	return int(min(size/max(count, 1)*c.Shown, message.MaxListedBytes))
+	return int(min(max(size, size/max(count, 1)*c.Shown), message.MaxListedBytes))
 }
 
 // listError converts the store's error about an incomplete key index into a retryable error for the client.

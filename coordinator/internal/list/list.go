@@ -164,7 +164,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 		case !more:
 			out.Next = ""
 			return out, nil
-		case len(out.Keys) == l.Limit || l.isLate() || out.sumSizes() >= message.MaxListedBytes:
+		case len(out.Keys) == l.Limit || l.isLate() || (l.Detail != message.DetailItemSizes && out.sumSizes() >= message.MaxListedBytes):
 			return out, nil
 		}
 		names = chooseNextCount(names, len(out.Keys)-before, l.Limit-len(out.Keys))

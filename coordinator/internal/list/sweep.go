@@ -41,19 +41,30 @@ func (s *Sweep) Unread() []string {
 	return slices.Clone(s.unread)
 }
 
+// ChooseOptions returns o, changed to use the replicas that the sweep now needs for a listed key.
+func (s *Sweep) ChooseOptions(o message.Options) message.Options {
+	o, _ = s.chooseOptions(o)
+	return o
+}
+
+// chooseOptions also reports whether the options include replicas that the sweep can do without.
+func (s *Sweep) chooseOptions(o message.Options) (chosen message.Options, mayNarrow bool) {
+	if s == nil {
+		return o, false
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	o.AnyN = s.needsAll || (s.hasListed && len(s.unread) == 0)
+	return o, o.AnyN && !s.needsAll
+}
+
 // Run calls do with the options for a listed key. It calls do again if a replica that the sweep does not need has failed
 // since the listing, so do must be safe to repeat.
 func (s *Sweep) Run(o message.Options, do func(message.Options) error) error {
-	if s == nil {
-		return do(o)
-	}
-	s.mu.Lock()
-	needsAll, triesAll := s.needsAll, s.hasListed && len(s.unread) == 0
-	s.mu.Unlock()
-	o.AnyN = needsAll || triesAll
+	o, mayNarrow := s.chooseOptions(o)
 	err := do(o)
 	e, ok := errors.AsType[*kv.Error](err)
-	if !ok || len(e.Failed) == 0 || needsAll || !triesAll {
+	if !ok || len(e.Failed) == 0 || !mayNarrow {
 		return err
 	}
 	for _, f := range e.Failed {

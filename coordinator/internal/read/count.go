@@ -83,6 +83,9 @@ type KindCount struct {
 	NonEmpty bool // every replica that replied has at least one item of this kind
 }
 
+// Len returns the number of items. It is exact only if Known is set.
+func (n KindCount) Len() uint64 { return n.visible }
+
 // countKinds returns the number of items in each of the key's collections of the given kinds.
 func (pr *presenter) countKinds(kinds []kv.ItemKind) []KindCount {
 	all := make([]KindCount, len(kinds))

@@ -6,13 +6,11 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/valyala/fasthttp"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
@@ -23,16 +21,10 @@ import (
 
 // Copier copies the contents of one key to another, and reports whether that changed the target. If the
 // argument missing is true, it copies only if the target key does not exist.
-type Copier func(ctx context.Context, o coordinator.Options, from, to kv.Key, missing bool) (changed bool, err error)
+type Copier func(ctx context.Context, from wholekey.Source, to wholekey.Target, missing bool) (changed bool, err error)
 
-const (
-	copyPageSize    = 500 // number of keys that one copy request handles
-	copyConcurrency = 32
-	copyAttempts    = 5
-	// copyRetryDelay is the pause between attempts to copy a key. The pause leaves time for a failover, in
-	// case the replica that orders the key's writes has failed.
-	copyRetryDelay = 250 * time.Millisecond
-)
+// copyPageSize is the number of keys that one request of a copy or a drop handles.
+const copyPageSize = 500
 
 type copyParams struct {
 	from, after          string
@@ -153,11 +145,14 @@ type keyToCopy struct {
 
 	onlyInTarget bool // the key is not in the source bucket
 	inTarget     bool // the key has already been copied to the target bucket
+	oldLoad      int  // see [wholekey.Write.OldLoad]
 }
 
 // keysToCopy lists the next page of keys to copy or delete, and returns the cursor for the following page.
 func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys []keyToCopy, next string, err error) {
-	from, err := s.List(ctx, newPageListing(p.from, p.after, p.sweep))
+	l := newPageListing(p.from, p.after, p.sweep)
+	l.Detail = coordinator.DetailItemSizes
+	from, err := s.List(ctx, l)
 	if err != nil {
 		return nil, "", err
 	}
@@ -166,9 +161,17 @@ func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys
 			"source bucket %s does not exist and has no keys: run starling bucket list to see the buckets", p.from)}
 	}
 	var target coordinator.ListResult
-	if p.missing || p.deleteExtra {
-		target, err = s.List(ctx, newPageListing(to, p.after, p.sweep))
-	} else if p.sweep != nil { // only to find out which replicas the writes need
+	l = newPageListing(to, p.after, p.sweep)
+	if slices.ContainsFunc(from.Keys, func(k coordinator.ListedKey) bool { return k.Items != 0 }) {
+		l.Detail = coordinator.DetailItemSizes // only a listing can measure the target's collections
+	}
+	switch {
+	case p.missing || p.deleteExtra:
+		target, err = s.List(ctx, l)
+	case l.Detail == coordinator.DetailItemSizes:
+		target, err = s.List(ctx, l)
+		target.Next = "" // the page needs no knowledge of the target's further keys
+	case p.sweep != nil: // only to find out which replicas the writes need
 		_, err = s.List(ctx, coordinator.List{Bucket: to, Limit: 1, Removed: true, Sweep: p.sweep})
 	}
 	if err != nil {
@@ -193,28 +196,38 @@ func mergeKeyLists(from, target coordinator.ListResult, deleteExtra bool) (keys 
 		other, ok := inTarget[k.Name]
 		// While a large collection is being copied, the target key also holds a placeholder value that marks
 		// it as incomplete. So a key with both a value and items does not count as already copied.
-		keys = append(keys, keyToCopy{ListedKey: k, inTarget: ok && (other.Values == 0 || other.Items == 0)})
+		keys = append(keys, keyToCopy{ListedKey: k, inTarget: ok && (other.Values == 0 || other.Items == 0), oldLoad: findOldLoad(&other)})
 		delete(inTarget, k.Name)
 	}
 	for _, k := range target.Keys {
 		if _, only := inTarget[k.Name]; only && deleteExtra {
-			keys = append(keys, keyToCopy{ListedKey: k, onlyInTarget: true})
+			keys = append(keys, keyToCopy{ListedKey: k, onlyInTarget: true, oldLoad: findOldLoad(&k)})
 		}
 	}
 	return slices.DeleteFunc(keys, func(k keyToCopy) bool { return next != "" && k.Name > next }), next
 }
 
-// retryTransient calls change, and calls it again after a timeout, a missed quorum or overload.
-func retryTransient(ctx context.Context, sweep *coordinator.Sweep, change func(coordinator.Options) error) (err error) {
-	for range copyAttempts {
-		err = sweep.Run(coordinator.Options{}, change)
-		kvErr, ok := errors.AsType[*kv.Error](err)
-		transient := ok && slices.Contains([]kv.Code{kv.CodeTimeout, kv.CodeQuorumUnreached, kv.CodeOverloaded}, kvErr.Code)
-		if !transient || deadline.Sleep(ctx, copyRetryDelay) != nil {
-			break
-		}
+// findOldLoad returns the load of a key that is about to be replaced, or 0 if the listing has not measured it.
+func findOldLoad(k *coordinator.ListedKey) int {
+	if k.Size == 0 {
+		return 0
 	}
-	return err
+	return wholekey.EstimateListedLoad(k)
+}
+
+// planCopy returns the write that makes a key of the target equal to that of the source.
+func (s *Service) planCopy(k *keyToCopy, p *copyParams) wholekey.Write {
+	from, load := wholekey.Source{Bucket: p.from, ListedKey: k.ListedKey}, wholekey.EstimateListedLoad(&k.ListedKey)
+	if k.onlyInTarget { // the source is read all the same, in case a client has just created the key
+		from.ListedKey, load = coordinator.ListedKey{Name: k.Name}, 0
+	}
+	w := wholekey.Write{Name: k.Name, Load: load, OldLoad: k.oldLoad, Apply: func(ctx context.Context, t wholekey.Target) (bool, error) {
+		return s.Copy(ctx, from, t, p.missing)
+	}}
+	if !from.IsPlain() {
+		w.Source = from.Key()
+	}
+	return w
 }
 
 func newFailedKey(name string, err error) schema.FailedKey {
@@ -226,30 +239,21 @@ func newFailedKey(name string, err error) schema.FailedKey {
 }
 
 func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) schema.CopyResult {
-	changed, errs := make([]bool, len(keys)), make([]error, len(keys))
-	var all errgroup.Group
-	all.SetLimit(copyConcurrency)
-	for i, k := range keys {
-		if k.inTarget && p.missing {
-			continue
-		}
-		all.Go(func() error {
-			errs[i] = retryTransient(ctx, p.sweep, func(o coordinator.Options) (err error) {
-				changed[i], err = s.Copy(ctx, o, kv.Key{Bucket: p.from, Name: k.Name}, kv.Key{Bucket: to, Name: k.Name}, p.missing)
-				return err
-			})
-			return nil
-		})
+	out := schema.CopyResult{Failed: []schema.FailedKey{}, Same: len(keys)}
+	keys = slices.DeleteFunc(keys, func(k keyToCopy) bool { return k.inTarget && p.missing })
+	out.Same -= len(keys)
+	writes := make([]wholekey.Write, len(keys))
+	for i := range keys {
+		writes[i] = s.planCopy(&keys[i], &p)
 	}
-	_ = all.Wait() // the goroutines report their errors in errs
-	out := schema.CopyResult{Failed: []schema.FailedKey{}}
-	for i, k := range keys {
+	s.Keys.WritePage(ctx, wholekey.Page{Bucket: to, Writes: writes, Sweep: p.sweep, Retries: true, ReadsItemValues: true})
+	for i, w := range writes {
 		switch {
-		case errs[i] != nil:
-			out.Failed = append(out.Failed, newFailedKey(k.Name, errs[i]))
-		case !changed[i]:
+		case w.Err != nil:
+			out.Failed = append(out.Failed, newFailedKey(w.Name, w.Err))
+		case !w.Changed:
 			out.Same++
-		case k.onlyInTarget:
+		case keys[i].onlyInTarget:
 			out.Deleted++
 		default:
 			out.Copied++

@@ -4,18 +4,17 @@ import (
 	"context"
 
 	"github.com/valyala/fasthttp"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/base/jsontext"
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // Deleter deletes a key's values and collections. It reports whether it removed anything, even if it then failed.
-type Deleter func(ctx context.Context, o coordinator.Options, key kv.Key) (removed bool, err error)
+type Deleter func(ctx context.Context, t wholekey.Target) (removed bool, err error)
 
 type dropParams struct {
 	prefix, after           string
@@ -55,6 +54,9 @@ func (s *Service) dropKeys(x *httpd.Exchange) error {
 	defer cancel()
 	l := newPageListing(name, p.after, newSweep(p.quorumOnly))
 	l.Prefix = p.prefix
+	if b, _ := s.Buckets.Table().Get(name); b.HasHomes && !p.dryRun { // a home reads the values of the items that it removes
+		l.Detail = coordinator.DetailItemSizes
+	}
 	page, err := s.List(ctx, l)
 	if err != nil {
 		return err
@@ -76,34 +78,23 @@ func (s *Service) dropKeys(x *httpd.Exchange) error {
 // dropPage deletes the keys that the listing l has returned, and records the results in out. If time
 // runs out, it moves the cursor back, so that the next page begins with the first unfinished key.
 func (s *Service) dropPage(ctx context.Context, l coordinator.List, keys []coordinator.ListedKey, out *schema.DropResult) {
-	errs, unfinished := make([]error, len(keys)), make([]bool, len(keys))
-	var all errgroup.Group
-	all.SetLimit(copyConcurrency)
+	writes := make([]wholekey.Write, len(keys))
 	for i, k := range keys {
-		all.Go(func() error {
-			progressed := false
-			errs[i] = retryTransient(ctx, l.Sweep, func(o coordinator.Options) error {
-				removed, err := s.Delete(ctx, o, kv.Key{Bucket: l.Bucket, Name: k.Name})
-				progressed = progressed || removed
-				return err
-			})
-			// The first key had all of the time. If that achieved nothing, it has failed, so every page makes progress.
-			unfinished[i] = errs[i] != nil && ctx.Err() != nil && (i > 0 || progressed)
-			return nil
-		})
+		writes[i] = wholekey.Write{Name: k.Name, Apply: s.Delete, OldLoad: findOldLoad(&k)}
 	}
-	_ = all.Wait() // the goroutines report their errors in errs
+	s.Keys.WritePage(ctx, wholekey.Page{Bucket: l.Bucket, Writes: writes, Sweep: l.Sweep, Retries: true})
 	after, rewound := l.After, false
-	for i, k := range keys {
+	for i, w := range writes {
 		switch {
-		case errs[i] == nil:
+		case w.Err == nil:
 			out.Deleted++
 		case rewound: // the next page lists this key again
-		case unfinished[i]:
+		// The first key had all of the time. If that achieved nothing, it has failed, so every page makes progress.
+		case w.IsLate && (i > 0 || w.Changed):
 			rewound, out.More, out.Next = true, true, jsontext.Text(after)
 		default:
-			out.Failed = append(out.Failed, newFailedKey(k.Name, errs[i]))
+			out.Failed = append(out.Failed, newFailedKey(w.Name, w.Err))
 		}
-		after = k.Name
+		after = w.Name
 	}
 }

@@ -9,18 +9,18 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // A key's name says how its deletion goes: "long" keys make progress until time runs out, "stuck" keys make none,
 // and "bad" keys fail immediately.
 func TestDropPageRewindsAfterTimeout(t *testing.T) {
-	s := &Service{Delete: func(ctx context.Context, _ coordinator.Options, key kv.Key) (bool, error) {
-		switch key.Name {
+	s := &Service{Delete: func(ctx context.Context, t wholekey.Target) (bool, error) {
+		switch t.Key.Name {
 		case "long", "stuck":
 			<-ctx.Done()
-			return key.Name == "long", ctx.Err()
+			return t.Key.Name == "long", ctx.Err()
 		case "bad":
 			return false, errors.New("damaged")
 		}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/valyala/fasthttp"
 	"golang.org/x/sync/errgroup"
@@ -18,6 +19,12 @@ import (
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/api/schema"
+)
+
+const (
+	rewindConcurrency = 32
+	rewindAttempts    = 5
+	rewindRetryDelay  = 250 * time.Millisecond
 )
 
 type rewindParams struct {
@@ -69,7 +76,7 @@ func (s *Service) rewindKeys(x *httpd.Exchange) error {
 	}
 	out := schema.RewindResult{Atomic: true, Now: s.Keys.Now(), Steps: make([]schema.RewindStep, len(steps))}
 	var all errgroup.Group
-	all.SetLimit(copyConcurrency)
+	all.SetLimit(rewindConcurrency)
 	for i, step := range steps {
 		all.Go(func() error {
 			out.Steps[i] = s.applyStep(ctx, step, p.writersStopped)
@@ -93,7 +100,7 @@ func (s *Service) applyStep(ctx context.Context, step wholekey.Step, writersStop
 			return out
 		}
 		isTransient := wholekey.WasRefused(err, kv.CodeOverloaded) || wholekey.WasRefused(err, kv.CodeNotReady)
-		if !isTransient || attempt == copyAttempts || deadline.Sleep(ctx, copyRetryDelay<<attempt) != nil {
+		if !isTransient || attempt == rewindAttempts || deadline.Sleep(ctx, rewindRetryDelay<<attempt) != nil {
 			out.Error = newFailedKey("", err).Error
 			return out
 		}

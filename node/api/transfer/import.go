@@ -6,13 +6,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"sync/atomic"
 	"time"
 
 	"github.com/valyala/fasthttp"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/base/jsontext"
@@ -25,9 +25,6 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// importConcurrency is how many keys of one request are written concurrently.
-const importConcurrency = 32
-
 // importParams has the number of the body's first line in its file, for error messages.
 var importParams = []parse.Param[int]{{Name: "line", Set: func(n *int, v string) (err error) {
 	if *n, err = strconv.Atoi(v); err != nil || *n < 1 {
@@ -36,11 +33,11 @@ var importParams = []parse.Param[int]{{Name: "line", Set: func(n *int, v string)
 	return nil
 }}}
 
-// numberedLine is a line with its number in the file.
+// numberedLine is a line with its number in the file, and its size there.
 type numberedLine struct {
 	*exportfile.Line
 
-	number int
+	number, size int
 }
 
 // importer writes the lines of one request to a bucket.
@@ -90,13 +87,7 @@ func (s *Service) serveImport(x *httpd.Exchange) error {
 		return err
 	}
 	x.Attempted = true
-	// A failure does not cancel the other keys, because that could leave them partly written.
-	var all errgroup.Group
-	all.SetLimit(importConcurrency)
-	for _, lines := range byKey {
-		all.Go(func() error { return im.importKey(ctx, lines) })
-	}
-	if err := all.Wait(); err != nil {
+	if err := im.importKeys(ctx, byKey); err != nil {
 		return err
 	}
 	x.RespondJSON(fasthttp.StatusOK, schema.ImportResult{Keys: int(im.keys.Load()), Expired: int(im.expired.Load())})
@@ -128,7 +119,7 @@ func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]num
 			if err != nil {
 				return nil, httpd.BadRequest(fmt.Sprintf("line %d: %v", number, err))
 			}
-			byKey[line.Key] = append(byKey[line.Key], numberedLine{line, number})
+			byKey[line.Key] = append(byKey[line.Key], numberedLine{line, number, len(text)})
 		}
 		number++
 	}
@@ -186,27 +177,53 @@ func (im *importer) checkSiblings(values []exportfile.Value) error {
 	return wholekey.Contents{Values: im.convertValues(values)}.CheckFits(im.name, &im.bucket, im.Clock.EndAfter(0))
 }
 
+// importKeys writes the lines of all keys, and returns the error of the earliest line that has failed.
+func (im *importer) importKeys(ctx context.Context, byKey map[jsontext.Text][]numberedLine) error {
+	page := wholekey.Page{Bucket: im.name}
+	for _, lines := range slices.SortedFunc(maps.Values(byKey), func(a, b []numberedLine) int { return a[0].number - b[0].number }) {
+		page.Writes = append(page.Writes, wholekey.Write{
+			Name: string(lines[0].Key), Load: estimateLoad(lines),
+			Apply: func(ctx context.Context, t wholekey.Target) (bool, error) { return true, im.importKey(ctx, t, lines) },
+		})
+	}
+	im.Keys.WritePage(ctx, page)
+	for _, w := range page.Writes {
+		if w.Err != nil {
+			return w.Err
+		}
+	}
+	return nil
+}
+
+func estimateLoad(lines []numberedLine) int {
+	records, size := 0, 0
+	for _, l := range lines {
+		items, _ := l.ItemOps() // ParseLine has checked the items
+		records, size = records+len(l.Values)+len(items), size+l.size
+	}
+	return wholekey.EstimateLoad(records, size)
+}
+
 // importKey writes the lines of one key. Part 0 and the parts that follow it replace the key together.
-func (im *importer) importKey(ctx context.Context, lines []numberedLine) (err error) {
-	key := kv.Key{Bucket: im.name, Name: string(lines[0].Key)}
+func (im *importer) importKey(ctx context.Context, t wholekey.Target, lines []numberedLine) (err error) {
 	for len(lines) > 0 {
 		n := 1
 		if lines[0].Part == 0 {
 			for n < len(lines) && lines[n].Part > 0 {
 				n++
 			}
-			err = im.replaceKey(ctx, key, lines[:n])
+			err = im.replaceKey(ctx, t, lines[:n])
 		} else {
-			err = im.extendKey(ctx, key, lines[0].Line)
+			err = im.extendKey(ctx, t.Key, lines[0].Line)
 		}
 		if err != nil {
-			err = addSubject(fmt.Sprintf("line %d: %v", lines[0].number, key), err)
+			err = addSubject(fmt.Sprintf("line %d: %v", lines[0].number, t.Key), err)
 			if e, ok := errors.AsType[*kv.Error](err); ok { // addSubject has made a copy
 				e.Outcome = kv.Unknown // this write may not have been applied, but others of the request may have been
 			}
 			return err
 		}
-		lines = lines[n:]
+		lines, t = lines[n:], wholekey.Target{Key: t.Key} // forget what the key held before
 	}
 	return nil
 }
@@ -238,7 +255,7 @@ func (im *importer) addLine(c *wholekey.Contents, l *exportfile.Line) bool {
 	return true
 }
 
-func (im *importer) replaceKey(ctx context.Context, key kv.Key, lines []numberedLine) error {
+func (im *importer) replaceKey(ctx context.Context, t wholekey.Target, lines []numberedLine) error {
 	var c wholekey.Contents
 	var queue []*exportfile.Line
 	for _, l := range lines {
@@ -247,7 +264,7 @@ func (im *importer) replaceKey(ctx context.Context, key kv.Key, lines []numbered
 		}
 	}
 	if len(queue) > 0 {
-		items, err := im.Queues.BuildQueue(ctx, key, im.Clock, queue)
+		items, err := im.Queues.BuildQueue(ctx, t.Key, im.Clock, queue)
 		if err != nil {
 			return err
 		}
@@ -257,7 +274,7 @@ func (im *importer) replaceKey(ctx context.Context, key kv.Key, lines []numbered
 		return nil
 	}
 	im.keys.Add(1)
-	return im.Keys.Replace(ctx, key, c)
+	return im.Keys.Replace(ctx, t, c)
 }
 
 // extendKey writes a line of a key whose first part was in an earlier request.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/wholekey"
+	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/exportfile"
 	"github.com/starling-kv/starling/kv"
@@ -68,7 +69,7 @@ func TestPartialImportHasUnknownOutcome(t *testing.T) {
 	}
 	clock := kv.NewClock(time.Now)
 	im := &importer{Service: &Service{Keys: wholekey.Writer{Store: failingNode{}, Clock: clock}, Clock: clock}, name: "b"}
-	err = im.importKey(t.Context(), []numberedLine{{line, 1}})
+	err = im.importKeys(t.Context(), map[jsontext.Text][]numberedLine{"k": {{Line: line, number: 1}}})
 	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown {
 		t.Errorf("the import failed with %v, want the outcome unknown", err)
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
@@ -118,7 +119,8 @@ func (c Collections) clearAtHome(ctx context.Context, m coordinator.Mutation, ki
 }
 
 // Delete removes a key's values and collections. It reports whether it removed anything, even if it then failed.
-func (c Collections) Delete(ctx context.Context, o coordinator.Options, key kv.Key) (removed bool, err error) {
+func (c Collections) Delete(ctx context.Context, t wholekey.Target) (removed bool, err error) {
+	o, key, kinds := t.Options, t.Key, kv.CollectionKinds()
 	if !o.AnyN || c.hasHomes(key) { // the precondition can miss items that only one replica has
 		done, err := c.Mutate(ctx, coordinator.Mutation{
 			Options: o, Key: key, Precondition: coordinator.PreconditionNoItems, Ops: []coordinator.Op{{Verb: coordinator.VerbRemove}},
@@ -126,8 +128,10 @@ func (c Collections) Delete(ctx context.Context, o coordinator.Options, key kv.K
 		if !proto.HasCode(err, kv.CodePrecondition) {
 			return err == nil && done.Ops[0].Was, err
 		}
+	} else if present, ok := t.FreshKinds(); ok {
+		kinds = slices.DeleteFunc(slices.Clone(present), func(kind kv.ItemKind) bool { return kind == 0 })
 	}
-	n, err := c.Clear(ctx, coordinator.Mutation{Options: o, Key: key}, append(kv.CollectionKinds(), 0)...)
+	n, err := c.Clear(ctx, coordinator.Mutation{Options: o, Key: key}, append(kinds, 0)...)
 	return n > 0, err
 }
 

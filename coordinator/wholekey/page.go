@@ -1,0 +1,227 @@
+package wholekey
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/kv"
+)
+
+// A key's load estimates the memory and work that writing it takes, in bytes. It covers the new data and the old.
+const (
+	pageLoad = 8 << 20 // the most that a page has in progress
+	// MaxLoad is the load of a key that is large, or whose size is unknown. A page writes 32 such keys concurrently.
+	MaxLoad    = pageLoad / 32
+	keyLoad    = 4 << 10
+	recordLoad = 1 << 10 // for each value or item, in addition to its bytes
+)
+
+// MaxWidePages is how many pages a node writes at full concurrency. Further pages give every key [MaxLoad], so that many
+// concurrent requests do not fill the queues between the nodes.
+const MaxWidePages = 4
+
+const (
+	maxAttempts = 5
+	// retryDelay leaves time for a failover, in case the key's home has failed.
+	retryDelay = 250 * time.Millisecond
+)
+
+// maxInspectionAge is how long a write relies on what its page has read. A write that has waited longer reads the key again, so
+// that it misses hardly more concurrent writes than it would on its own.
+const maxInspectionAge = time.Second
+
+// EstimateLoad returns the load of the given number of values and items, which have the given size in total.
+func EstimateLoad(records, bytes int) int {
+	return min(min(records, MaxLoad)*recordLoad+bytes, MaxLoad)
+}
+
+// EstimateListedLoad returns the load of a key that was listed with [coordinator.DetailItemSizes].
+func EstimateListedLoad(k *coordinator.ListedKey) int {
+	const loadPerItemByte = 8 // a listing does not count the items, and a typical one has 128 bytes
+	switch {
+	case k.Size == 0:
+		return MaxLoad
+	case k.Items != 0:
+		return min(k.Size, MaxLoad/loadPerItemByte) * loadPerItemByte
+	}
+	return EstimateLoad(k.Values, k.Size)
+}
+
+// Page is the work of one request of an import, copy or drop.
+type Page struct {
+	Bucket string
+	Writes []Write // at most 1024, each for a different key
+	// Sweep chooses the replicas. If it is nil, the writes use the bucket's quorums.
+	Sweep *coordinator.Sweep
+	// Retries repeats a write after a timeout, a missed quorum or overload.
+	Retries bool
+	// ReadsItemValues says that the writes read the values of the keys' old items. In a linearizable bucket, they always do.
+	ReadsItemValues bool
+}
+
+// Write is the work on one key of a [Page], with its result.
+type Write struct {
+	Name  string
+	Apply func(ctx context.Context, t Target) (changed bool, err error)
+	Load  int // of the new data
+	// OldLoad is that of the data that the key has now. If it is 0, the page estimates it.
+	OldLoad int
+	// Source is the key in another bucket that Apply reads with a procedure, if any.
+	Source kv.Key
+
+	Changed bool // an attempt has reported a change, even if it then failed
+	Err     error
+	IsLate  bool // the write had not succeeded when the page's time ran out
+}
+
+// oldKey is what a page has learned about one of its keys before writing it.
+type oldKey struct {
+	load        int
+	readAt      time.Time // zero if the following fields are unknown
+	kinds       []kv.ItemKind
+	lacksValues bool // the key has no sibling either that has outlived its newest value
+}
+
+func (k oldKey) isFresh() bool { return !k.readAt.IsZero() && time.Since(k.readAt) < maxInspectionAge }
+
+// FreshKinds returns the kinds of data that the target's page has just found under the key. If ok is false, the caller must read them.
+func (t Target) FreshKinds() (kinds []kv.ItemKind, ok bool) { return t.old.kinds, t.old.isFresh() }
+
+// WritePage applies the writes of a page, and sets their results. A failure does not cancel the other writes, because that
+// could leave their keys partly written.
+//
+// One batched read finds the size of all keys. The writes then run concurrently, as far as their loads allow. A page of small
+// keys thus takes as many serial round trips as a single key, and its writes share commits and calls to the replicas.
+func (w Writer) WritePage(ctx context.Context, p Page) {
+	old := slices.Repeat([]oldKey{{load: MaxLoad}}, len(p.Writes))
+	select {
+	case w.WidePages <- struct{}{}:
+		defer func() { <-w.WidePages }()
+		w.inspectKeys(ctx, &p, old)
+		w.limitGroups(&p, old)
+	default:
+	}
+	var running sync.WaitGroup
+	room := semaphore.NewWeighted(pageLoad)
+	for i := range p.Writes {
+		write := &p.Writes[i]
+		load := int64(min(keyLoad+write.Load+old[i].load, MaxLoad))
+		_ = room.Acquire(context.WithoutCancel(ctx), load) // this cannot fail, and the running writes end with ctx
+		running.Go(func() {
+			defer room.Release(load)
+			p.applyWrite(ctx, write, Target{Key: kv.Key{Bucket: p.Bucket, Name: write.Name}, old: old[i]})
+		})
+	}
+	running.Wait()
+}
+
+// limitGroups raises the loads of the keys in large groups, so that they do not all run concurrently. In a linearizable bucket,
+// a key group remembers only so many replies for retries.
+func (w Writer) limitGroups(p *Page, old []oldKey) {
+	groups := map[kv.Key][]int{}
+	for i := range p.Writes {
+		for _, key := range []kv.Key{{Bucket: p.Bucket, Name: p.Writes[i].Name}, p.Writes[i].Source} {
+			if b, _ := w.Store.BucketOf(key); b.HasHomes { // the write reports an unusable bucket
+				groups[key.Log()] = append(groups[key.Log()], i)
+			}
+		}
+	}
+	limit := w.Store.ProceduresPerKey()
+	for _, writes := range groups {
+		if len(writes) > limit {
+			for _, i := range writes {
+				old[i].load = max(old[i].load, pageLoad/limit-keyLoad)
+			}
+		}
+	}
+}
+
+// inspectKeys reads the keys of a page in one batch, and fills in old. It skips those whose read fails.
+func (w Writer) inspectKeys(ctx context.Context, p *Page, old []oldKey) {
+	b, err := w.Store.BucketOf(kv.Key{Bucket: p.Bucket})
+	if err != nil {
+		return
+	}
+	o := p.Sweep.ChooseOptions(coordinator.Options{R: coordinator.Quorum})
+	if b.HasHomes { // the home reads the key again, so an estimate is enough
+		o.R = coordinator.One
+	}
+	reads, records := make([]*coordinator.Request, len(p.Writes)), make([]kv.Record, len(p.Writes))
+	for i := range p.Writes {
+		reads[i] = &coordinator.Request{Query: coordinator.Query{
+			Options: o, Key: kv.Key{Bucket: p.Bucket, Name: p.Writes[i].Name}, NoValues: true, Counts: message.ItemKinds,
+			Inspect: func(own kv.Record) { records[i] = own },
+		}}
+	}
+	began := time.Now()
+	w.Store.Batch(ctx, reads)
+	for i, r := range reads {
+		if r.Err != nil || !hasExactCounts(&r.QueryResult) {
+			continue
+		}
+		old[i] = describeKey(&r.QueryResult, records[i], p.ReadsItemValues || b.HasHomes)
+		if old[i].load = cmp.Or(p.Writes[i].OldLoad, old[i].load); !b.HasHomes {
+			old[i].readAt = began
+		}
+	}
+}
+
+func hasExactCounts(got *coordinator.QueryResult) bool {
+	for _, count := range got.Counts {
+		if !count.Known {
+			return false
+		}
+	}
+	return true
+}
+
+// describeKey interprets a query that has counted a key's items. own is the record of the key's values.
+func describeKey(got *coordinator.QueryResult, own kv.Record, readsItemValues bool) oldKey {
+	k := oldKey{lacksValues: !got.Own.Exists}
+	for _, v := range own.Live {
+		k.load += max(int(v.Value.Length), len(v.Value.Inline))
+		k.lacksValues = k.lacksValues && v.Value.Kind == kv.KindTombstone
+	}
+	if got.Own.Exists {
+		k.kinds = append(k.kinds, 0)
+	}
+	for i, count := range got.Counts {
+		switch kind := message.ItemKinds[i]; {
+		case count.Len() == 0:
+		case readsItemValues && message.HasItemValues(kind):
+			k.kinds, k.load = append(k.kinds, kind), MaxLoad
+		default:
+			k.kinds, k.load = append(k.kinds, kind), k.load+EstimateLoad(int(min(count.Len(), MaxLoad)), 0)
+		}
+	}
+	return k
+}
+
+func (p *Page) applyWrite(ctx context.Context, write *Write, t Target) {
+	for range maxAttempts {
+		write.Err = p.Sweep.Run(coordinator.Options{}, func(o coordinator.Options) error {
+			t.Options = o
+			changed, err := write.Apply(ctx, t)
+			write.Changed, t.old = write.Changed || changed, oldKey{} // a failed attempt may have changed the key
+			return err
+		})
+		if !p.Retries || !isTransient(write.Err) || deadline.Sleep(ctx, retryDelay) != nil {
+			break
+		}
+	}
+	write.IsLate = write.Err != nil && ctx.Err() != nil
+}
+
+func isTransient(err error) bool {
+	e, ok := errors.AsType[*kv.Error](err)
+	return ok && slices.Contains([]kv.Code{kv.CodeTimeout, kv.CodeQuorumUnreached, kv.CodeOverloaded}, e.Code)
+}
