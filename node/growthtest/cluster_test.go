@@ -46,7 +46,8 @@ type deployment struct {
 	nodes       int
 	bucket      string
 	leaderless  bool
-	onlyNewData bool // saves time where another deployment covers the same histories
+	onlyNewData bool          // saves time where another deployment covers the same histories
+	roundTrip   time.Duration // between two nodes, and between a command and a node
 }
 
 // A cluster runs a deployment inside a synctest bubble. Its first node serves the clients.
@@ -56,9 +57,11 @@ type cluster struct {
 	t           *testing.T
 	dir         string
 	view        ring.View
-	cores       []*core.Core
+	network     *transporttest.Network
+	mu          sync.Mutex // guards changes to members
+	members     []*member  // in the order of their IDs
 	redis, http *fasthttputil.InmemoryListener
-	closers     []func() error
+	closers     []func() error // of the servers for clients
 	serving     sync.WaitGroup
 	extraWork   atomic.Int64 // see meteredEngine
 
@@ -66,13 +69,25 @@ type cluster struct {
 	runs int // number of examples that have run
 }
 
+// A member is a running node.
+type member struct {
+	*core.Core
+
+	admin   *fasthttputil.InmemoryListener
+	closers []func() error
+}
+
+func describeMember(id kv.NodeID) ring.Member {
+	name := fmt.Sprint("n", uint64(id))
+	return ring.Member{ID: id, Name: name, Address: name + ":1", Weight: 1}
+}
+
 func newCluster(t *testing.T, d deployment) *cluster {
 	t.Helper()
 	c := &cluster{deployment: d, t: t, dir: t.TempDir()}
 	members := make([]ring.Member, d.nodes)
 	for i := range members {
-		name := fmt.Sprint("n", i+1)
-		members[i] = ring.Member{ID: kv.NodeID(i + 1), Name: name, Address: name + ":1", Weight: 1}
+		members[i] = describeMember(kv.NodeID(i + 1))
 	}
 	layout, err := ring.Compute(ring.ClusterID{1}, 1, members, 16, nil)
 	c.check(err)
@@ -98,29 +113,40 @@ func (*cluster) pass(d time.Duration) {
 	synctest.Wait()
 }
 
+// awaitRoundTrip lets the virtual time of one round trip pass. Unlike pass, it may be called concurrently.
+func (c *cluster) awaitRoundTrip() { time.Sleep(c.roundTrip) }
+
 func (c *cluster) start() {
-	network := transporttest.NewNetwork()
+	c.network = transporttest.NewNetwork()
 	for i := range c.nodes {
-		c.startNode(kv.NodeID(i+1), network)
+		c.startNode(kv.NodeID(i + 1))
 	}
 	c.pass(20 * time.Second) // the nodes register, and warm their caches and filters
 }
 
 func (c *cluster) stop() {
-	for _, closePart := range slices.Backward(c.closers) {
-		c.check(closePart())
+	c.closeAll(c.closers)
+	for _, m := range slices.Backward(c.members) {
+		c.closeAll(m.closers)
 	}
 	c.serving.Wait()
-	c.cores, c.closers = nil, nil
+	c.members, c.closers = nil, nil
+}
+
+func (c *cluster) closeAll(closers []func() error) {
+	for _, closePart := range slices.Backward(closers) {
+		c.check(closePart())
+	}
 }
 
 // commitTime is the virtual duration of a commit. Without it, work that continues after a reply, such as freeing the items
 // of a deleted key, would finish in the same instant, and count as part of the request.
 const commitTime = time.Microsecond
 
-func (c *cluster) startNode(id kv.NodeID, network *transporttest.Network) {
+// startNode adds a node, or starts one that has been closed.
+func (c *cluster) startNode(id kv.NodeID) {
 	const cacheBytes, never = 32 << 20, 10000 * time.Hour
-	name := fmt.Sprint("n", uint64(id))
+	name := describeMember(id).Name
 	dir, err := datadir.Open(filepath.Join(c.dir, name), name, rand.Uint64)
 	c.check(err)
 	disk, err := badgerengine.Open(dir, badgerengine.Options{MemTableSize: 16 << 20})
@@ -136,7 +162,7 @@ func (c *cluster) startNode(id kv.NodeID, network *transporttest.Network) {
 	runner := resp.NewRunner(scripts, &waits.WaitQueues, clock, zap.NewNop())
 	n, err := core.Open(id, core.World{
 		Engine: meteredEngine{full, &c.extraWork}, Binder: &membershiptest.Disk{}, Now: time.Now, Clock: clock, Random: rand.Uint64,
-		OSBoot: "boot", Log: zap.NewNop(),
+		OSBoot: "boot", Log: zap.NewNop(), Quit: func(error) {},
 	}, core.Options{
 		Storage:  storage.Options{Cache: cache, WarmBytes: cacheBytes, RebuildFilters: true, BeforeRound: func() { time.Sleep(commitTime) }},
 		Defaults: coordinator.Defaults{N: c.nodes, Timeout: 5 * time.Second},
@@ -144,23 +170,30 @@ func (c *cluster) startNode(id kv.NodeID, network *transporttest.Network) {
 		Runner:   runner, Scripts: scripts, Hub: hub, Waits: waits,
 	})
 	c.check(err)
-	c.cores, c.closers = append(c.cores, n), append(c.closers, dir.Close, n.Close)
+	m := &member{Core: n, closers: []func() error{dir.Close, n.Close}}
+	c.mu.Lock()
+	if int(id) > len(c.members) {
+		c.members = append(c.members, nil)
+	}
+	c.members[id-1] = m
+	c.mu.Unlock()
 	c.check(n.Views().Learn(c.view))
-	for i := range c.nodes {
+	for i := range c.nodes + 1 { // one node may join
 		if peer := kv.NodeID(i + 1); peer != id {
 			n.NoteRelease(transport.Hello{Node: peer, Release: release.Current, Start: n.Store().Starts()})
 		}
 	}
 	waits.Connect(n.RedisHomes())
 	runner.Connect(hub, n.RedisMessages(), n.OldestRelease)
-	c.check(n.Connect(allAlive{}, func(h transport.Handler) (transport.Transport, error) { return network.Join(id, h), nil }))
-	if id == 1 {
-		c.serveClients(n, hub, waits)
-	}
+	c.check(n.Connect(allAlive{c}, func(h transport.Handler) (transport.Transport, error) {
+		return distantTransport{c.network.Join(id, h), c.roundTrip}, nil
+	}))
+	c.serve(m, hub, waits)
 }
 
-// serveClients starts the HTTP and Redis servers, with the same data path as package node gives them.
-func (c *cluster) serveClients(n *core.Core, hub *resp.Hub, waits *resp.Waits) {
+// serve starts a node's servers, with the same data path as package node gives them. Only the first node has ports for clients.
+func (c *cluster) serve(m *member, hub *resp.Hub, waits *resp.Waits) {
+	n := m.Core
 	log, defaults, sampler := zap.NewNop(), n.Options().Defaults, coordinator.Sampler{Coordinator: n.Coordinator()}
 	gate := access.NewGate(access.Config{
 		Table: func() (access.Table, access.SyncState) { return access.Table{}, access.Synced },
@@ -169,14 +202,21 @@ func (c *cluster) serveClients(n *core.Core, hub *resp.Hub, waits *resp.Waits) {
 	keyring := vclock.NewKeyring(make([]byte, 32), []byte("cluster"), time.Now)
 	httpServer, err := api.New(api.Options{
 		KV: resp.Collections{Sampler: sampler}, BulkKV: sampler, Keys: n.KeyWriter(), Watch: n, Clock: n.Clock(),
+		Copy: n.KeyWriter().Copy, Delete: resp.Collections{Sampler: sampler}.Delete,
 		Atomic: atomicbatch.Sender{Coordinator: n.Coordinator()}.Send, Queues: resp.Copier{Procedures: n.Coordinator()},
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Backups: n.Backups(), Gate: gate, Audit: audit.New(log), Log: log,
 		Defaults: defaults, Timeout: defaults.Timeout, Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(),
-		// No data route uses these.
-		Inspector: struct{ admin.Inspector }{}, Repairs: struct{ repairService }{},
+		Inspector: inspector{node: n}, Repairs: repairReports{node: n},
+		// No measured route uses these.
 		Rebalancer: struct{ admin.Rebalancer }{}, Overview: struct{ admin.Overview }{},
 	})
 	c.check(err)
+	m.admin = fasthttputil.NewInmemoryListener()
+	c.serving.Go(func() { _ = httpServer.ServeAdmin(m.admin) })
+	m.closers = append(m.closers, func() error { return httpServer.Close(context.Background()) })
+	if n.ID() != 1 {
+		return
+	}
 	settings, err := resp.Settings{Listen: loopback.String(), Buckets: []string{c.bucket}}.WithDefaults(defaults)
 	c.check(err)
 	redisServer := resp.New(resp.Options{
@@ -191,24 +231,52 @@ func (c *cluster) serveClients(n *core.Core, hub *resp.Hub, waits *resp.Waits) {
 		func() error { return httpServer.Close(context.Background()) }, func() error { return redisServer.Close(context.Background()) })
 }
 
-// repairService is an alias, because an embedded [admin.Repairs] would hide its own method Repairs.
-type repairService = admin.Repairs
-
 // loopback is the address of the in-memory clients. A server without authentication refuses all others.
 var loopback = &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1}
 
 // allAlive implements [core.Discovery].
-type allAlive struct{}
+type allAlive struct{ cluster *cluster }
 
-func (allAlive) Alive(kv.NodeID) bool               { return true }
-func (allAlive) KnownNodes(ring.View) []ring.Member { return nil }
+func (allAlive) Alive(kv.NodeID) bool { return true }
+
+func (a allAlive) KnownNodes(ring.View) (known []ring.Member) {
+	a.cluster.mu.Lock()
+	defer a.cluster.mu.Unlock()
+	for _, m := range a.cluster.members {
+		known = append(known, describeMember(m.ID()))
+	}
+	return known
+}
+
+// distantTransport delays every reply by a round trip.
+type distantTransport struct {
+	transport.Transport
+
+	roundTrip time.Duration
+}
+
+func (d distantTransport) Call(ctx context.Context, to kv.NodeID, m transport.Method, body []byte) ([]byte, error) {
+	defer time.Sleep(d.roundTrip)
+	return d.Transport.Call(ctx, to, m, body)
+}
+
+func (d distantTransport) Go(ctx context.Context, to kv.NodeID, m transport.Method, body []byte, done func([]byte, error)) {
+	d.Transport.Go(ctx, to, m, body, func(reply []byte, err error) {
+		if err == nil { // only then has the test network called this function in a goroutine of its own for certain
+			time.Sleep(d.roundTrip)
+		}
+		done(reply, err)
+	})
+}
+
+func (d distantTransport) RoundTrip(kv.NodeID) time.Duration { return d.roundTrip }
 
 // countWork returns the number of entries that all nodes have read or written. That includes cached records, and the old
 // versions and deleted keys that scans have passed.
 func (c *cluster) countWork() int {
 	synctest.Wait()
 	total := int(c.extraWork.Load())
-	for _, n := range c.cores {
+	for _, n := range c.members {
 		stats := n.Store().Stats()
 		total += int(stats.EntriesRead + stats.CacheHits)
 	}
