@@ -76,12 +76,13 @@ func (c *treeDiff) differingLeaves(children []merkle.Summary) []leafDiff {
 
 // chooseStreamed divides the differing leaves of one partition into those to fetch in bulk and those to compare key by key. Empty
 // leaves are always fetched in bulk. So are the emptiest of the others, as long as they hold at most spare records in total, which
-// will then be transferred needlessly. Both results keep the order of diffs.
-func chooseStreamed(diffs []leafDiff, spare int) (streamed, listed []leafDiff) {
+// will then be transferred needlessly. A leaf with largeLeaf local records is never chosen, because dividing it finds the part
+// that is missing. Both results keep the order of diffs.
+func chooseStreamed(diffs []leafDiff, spare, largeLeaf int) (streamed, listed []leafDiff) {
 	var chosen [merkle.Leaves]bool
 	for _, s := range slices.SortedStableFunc(slices.Values(diffs), func(a, b leafDiff) int { return a.localCount - b.localCount }) {
 		spare -= s.localCount
-		chosen[s.leaf] = s.localCount == 0 || spare >= 0
+		chosen[s.leaf] = s.localCount == 0 || (spare >= 0 && s.localCount < largeLeaf)
 	}
 	for _, s := range diffs {
 		if chosen[s.leaf] {
@@ -214,11 +215,11 @@ func (d keyDiff) peerIsBehind() bool {
 }
 
 // batchOfRanges returns how many leading elements of list to send in one message. The batch holds no more
-// than `most` records, but always includes the first key range.
-func batchOfRanges(list []keyRange, most int) int {
+// than listRecords records, but always includes the first key range.
+func batchOfRanges(list []keyRange) int {
 	records := 0
 	for i, p := range list {
-		if records += p.records; i > 0 && (i == min(listParts, most) || records > most) {
+		if records += p.records; i > 0 && (i == listParts || records > listRecords) {
 			return i
 		}
 	}
@@ -257,7 +258,7 @@ func batchForLookup(list []keyDiff) int {
 // splits the keys of one [keyRange] across two batches.
 func batchForScan(list []keyDiff) int {
 	places := rangesOf(list[:batchOfKeyDiffs(list)])
-	last := places[batchOfRanges(places, listRecords)-1]
+	last := places[batchOfRanges(places)-1]
 	n := 1
 	for n < len(list) && (list[n].at == last || list[n-1].at != last) {
 		n++

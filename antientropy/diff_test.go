@@ -155,13 +155,13 @@ func TestProbeListings(t *testing.T) {
 
 func TestMessagesAreFilled(t *testing.T) {
 	list := make([]keyRange, 3*listParts)
-	if n := batchOfRanges(list, listRecords); n != listParts {
+	if n := batchOfRanges(list); n != listParts {
 		t.Errorf("%d empty parts in a message", n)
 	}
 	for i := range list {
 		list[i].records = listRecords/2 + 1
 	}
-	if n := batchOfRanges(list, listRecords); n != 1 {
+	if n := batchOfRanges(list); n != 1 {
 		t.Errorf("%d large parts in a message, want 1", n)
 	}
 	diffs := []leafDiff{{remoteCount: streamRecords}, {remoteCount: 1}, {remoteCount: 1}}

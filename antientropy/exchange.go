@@ -313,7 +313,7 @@ func (e *exchange) diffLeaves(ctx context.Context, list []*treeDiff) ([]leafDiff
 func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
 	for len(diffs) > 0 {
 		n := countSamePartition(diffs)
-		streamed, listed := chooseStreamed(diffs[:n], e.countRefilled(diffs[0]))
+		streamed, listed := chooseStreamed(diffs[:n], e.countRefilled(diffs[0]), e.Node.Segments().Limits().LargeLeaf)
 		e.listLeaves(listed...)
 		if err := e.streamLeaves(ctx, streamed); err != nil {
 			return err
@@ -561,7 +561,7 @@ func (e *exchange) diffKeys(ctx context.Context, list []keyRange, enough int) (f
 		if err := e.checkHints(); err != nil {
 			return nil, nil, err
 		}
-		n := batchOfRanges(list, listRecords)
+		n := batchOfRanges(list)
 		some, err := e.diffKeysBatch(ctx, list[:n])
 		if err != nil {
 			return nil, nil, err

@@ -61,7 +61,7 @@ type openSpan struct {
 }
 
 // isWorthStreaming reports whether this node lacks most records, both in the first piece of the span and in all of it.
-func (s openSpan) isWorthStreaming(own, theirs segment.Piece) bool {
+func (s *openSpan) isWorthStreaming(own, theirs segment.Piece) bool {
 	return 2*own.Records < theirs.Records && s.missing > max(s.held, 0)
 }
 

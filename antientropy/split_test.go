@@ -99,13 +99,14 @@ func TestOneExchangeFillsLargeLeaf(t *testing.T) {
 // same records as a comparison by key.
 func TestInterruptedRefillStreams(t *testing.T) {
 	const size = 4000
-	inManyLeaves := func(i int) kv.Key { return kv.Key{Bucket: "cart", Name: fmt.Sprint(i)} }
+	inManyLeaves := func(i int) kv.Key { return kv.Key{Bucket: "cart", Name: fmt.Sprint("k", i)} }
 	for name, c := range map[string]struct {
 		keyAt  func(int) kv.Key
 		copied int // the node has these first keys, and every 20th of the others
 	}{
 		"small leaves":                   {inManyLeaves, 0},
 		"a large leaf, barely begun":     {memberAt, size / 10},
+		"a large leaf, under half done":  {memberAt, size * 4 / 10},
 		"a large leaf, mostly completed": {memberAt, size * 7 / 10},
 	} {
 		withLargeSet(t, 0, segment.Limits{Records: 16, Work: 1000}, func(cluster *cluster, a, b *node) {

@@ -419,12 +419,12 @@ func TestMergeFetchesValues(t *testing.T) {
 // A merge fetches a limited number of values concurrently.
 // Large values count toward the size of a page, and are fetched in bounded groups.
 func TestLargeValuesTravelInBatches(t *testing.T) {
-	for size, perPage := range map[int]int{17 << 10: 61, 2 << 20: minPageRecords} {
+	for size, perPage := range map[int]int{24 << 10: 43, 2 << 20: minPageRecords} {
 		synctest.Test(t, func(t *testing.T) {
 			source, r := newTestReplica(t, storage.Options{}), newTestReplica(t, storage.Options{})
 			keys, blobs := make([]kv.Key, 2*perPage), []kv.Blob(nil)
 			for i := 0; len(blobs) < len(keys); i++ {
-				if k := (kv.Key{Bucket: "b", Name: fmt.Sprint(i)}); r.slot(k).Partition == r.partition() {
+				if k := (kv.Key{Bucket: "b", Name: fmt.Sprint("k", i)}); r.slot(k).Partition == r.partition() {
 					rec, blob := withValue(kv.Record{}, vclock.Actor(i+1), strings.Repeat("v", size), 3)
 					keys[len(blobs)], blobs = k, append(blobs, blob)
 					if err := source.put(message.StoreRequest{Key: k, Blobs: []kv.Blob{blob}}, rec); err != nil {
@@ -435,7 +435,7 @@ func TestLargeValuesTravelInBatches(t *testing.T) {
 			page, more, _, err := source.LeafParcels(r.view.Digest(), self, r.partition(), allLeaves(), kv.Key{})
 			first, _, _ := source.Parcels(r.view.Digest(), keys, false)
 			second, _, _ := source.Parcels(r.view.Digest(), keys[len(first):], false)
-			if err != nil || !more || len(page) < perPage-1 || len(page) > perPage || len(first) != len(page) {
+			if err != nil || !more || len(page) != perPage || len(first) != perPage {
 				t.Fatalf("pages of %d and %d values of %d bytes: %v", len(page), len(first), size, err)
 			}
 			began := time.Now()
