@@ -27,7 +27,7 @@ func disasterBugs() []plantedBug {
 		plant("a stopping follower misses a node that has returned", "a planned switch loses no write", "15",
 			edit{cluster + "create.go", "s.reportPoints(searching, points)", "_ = searching; s.reportPoints(ctx, points)"},
 			edit{cluster + "create.go", "if s.hasUnreachable() {", "if false {"}),
-		plant("the last point skips a node that has returned", "a planned switch loses no write", "79",
+		plant("the last point skips a node that has returned", "a planned switch loses no write", "354",
 			edit{cluster + "create.go", "if s.hasUnreachable() {", "if false {"}),
 		plant("a backup ignores the unread records in segments", kept, "4",
 			edit{repository + "inherit.go", "l.rest = &h", "clear(h.chains); l.rest = &h"}),
