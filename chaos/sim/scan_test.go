@@ -52,9 +52,9 @@ func (s sweepScene) forEachScannedKey(step string, do func(ctx context.Context, 
 	})
 }
 
-// writeScannedKeys writes every key once, and some again. Without homes, a third of the second writes reach only one replica.
+// writeScannedKeys writes every key once, and some again. Without homes, the node that scans misses the second writes.
 func (s sweepScene) writeScannedKeys(hasHomes bool) {
-	c := s.holder.process.Coordinator()
+	c := s.others[0].process.Coordinator()
 	s.forEachScannedKey("write", func(ctx context.Context, i int, key kv.Key) error {
 		_, err := c.Put(ctx, coordinator.Put{
 			Key: key, Value: make([]byte, []int{0, 10, kv.InlineLimit, kv.InlineLimit + 1}[i%4]), TTL: time.Duration(i%5) * time.Hour,
@@ -63,11 +63,12 @@ func (s sweepScene) writeScannedKeys(hasHomes bool) {
 		return err
 	})
 	s.w.wait(time.Second)
+	if !hasHomes {
+		heal := s.cutOffHolder()
+		defer heal()
+	}
 	s.forEachScannedKey("write again", func(ctx context.Context, i int, key kv.Key) (err error) {
 		put := coordinator.Put{Key: key, Value: []byte("second"), Overwrite: i%7 == 0}
-		if i%3 == 0 && !hasHomes {
-			put.N, put.W = 1, coordinator.One
-		}
 		if i < scannedKeys/2 {
 			_, err = c.Put(ctx, put)
 		}
@@ -85,7 +86,7 @@ type scannedKey struct {
 }
 
 func (s sweepScene) checkScan(hasHomes bool) {
-	c, page := s.others[0].process.Coordinator(), scan.Page[scannedKey]{}
+	c, page := s.holder.process.Coordinator(), scan.Page[scannedKey]{}
 	s.runStep("scan", func(ctx context.Context) (err error) {
 		begun, request := time.Now(), scan.Request{
 			List:   coordinator.List{Bucket: s.key.Bucket, Detail: coordinator.DetailValues, Sweep: new(coordinator.Sweep)},
@@ -95,7 +96,7 @@ func (s sweepScene) checkScan(hasHomes bool) {
 			got, err := k.Get(ctx)
 			return scannedKey{got, k.Read != nil}, err
 		})
-		if took := time.Since(begun); took > 15*scanRoundTrip {
+		if took := time.Since(begun); took > scannedKeys/10*scanRoundTrip {
 			s.t.Errorf("the scan took %d round trips", took/scanRoundTrip)
 		}
 		return err

@@ -68,6 +68,27 @@ func TestNames(t *testing.T) {
 	}
 }
 
+func TestNamesWithRecordsEndAtAPage(t *testing.T) {
+	const keys = pageBytes/kv.InlineLimit + 10
+	r := newTestReplica(t, storage.Options{})
+	rec, _ := withValue(kv.Record{}, 1, strings.Repeat("v", kv.InlineLimit), 3)
+	for i := range keys {
+		if err := r.put(message.StoreRequest{Key: kv.Key{Bucket: "b", Name: fmt.Sprint("k", i)}}, rec); err != nil {
+			t.Fatal(err)
+		}
+	}
+	req := message.ListRequest{Fence: r.fence(), Bucket: "b", N: 3, Limit: message.MaxList, Detail: message.DetailValues}
+	first, err := r.Names(req)
+	record := string(kv.AppendRecord(nil, rec))
+	if want := pageBytes/len(record) + 1; err != nil || !first.More || len(first.Names) != want || first.Names[0].Record != record {
+		t.Fatalf("got %d names, more: %v, %v; want %d with their records, and more", len(first.Names), first.More, err, want)
+	}
+	req.After = first.Names[len(first.Names)-1].Name
+	if rest, err := r.Names(req); err != nil || rest.More || len(first.Names)+len(rest.Names) != keys {
+		t.Errorf("got %d and %d names, %v; want %d in all", len(first.Names), len(rest.Names), err, keys)
+	}
+}
+
 // A node lists only the keys for which it is among the first n replicas, where n comes from the request.
 func TestNamesListsOwnedKeys(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
