@@ -14,9 +14,10 @@ import (
 
 // Source is a key to copy.
 type Source struct {
-	Bucket string
 	// ListedKey is the key as a listing has shown it. Only its name is required.
 	coordinator.ListedKey
+
+	Bucket string
 }
 
 // Key returns the source's key.

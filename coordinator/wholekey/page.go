@@ -159,7 +159,7 @@ func (w Writer) inspectKeys(ctx context.Context, p *Page, old []oldKey) {
 	for i := range p.Writes {
 		reads[i] = &coordinator.Request{Query: coordinator.Query{
 			Options: o, Key: kv.Key{Bucket: p.Bucket, Name: p.Writes[i].Name}, NoValues: true, Counts: message.ItemKinds,
-			Inspect: func(own kv.Record) { records[i] = own },
+			Inspect: func(own kv.Record) { records[i].Live = slices.Clone(own.Live) },
 		}}
 	}
 	began := time.Now()

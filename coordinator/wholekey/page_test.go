@@ -2,7 +2,7 @@ package wholekey
 
 import (
 	"context"
-	"fmt"
+	"strconv"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -41,7 +41,7 @@ func (s uniformStore) Batch(_ context.Context, all []*coordinator.Request) {
 func newPage(name string, load int, apply func(context.Context, Target) (bool, error)) Page {
 	p := Page{Bucket: name}
 	for i := range 500 {
-		p.Writes = append(p.Writes, Write{Name: fmt.Sprint(i), Load: load, Apply: apply})
+		p.Writes = append(p.Writes, Write{Name: strconv.Itoa(i), Load: load, Apply: apply})
 	}
 	return p
 }

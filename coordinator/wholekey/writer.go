@@ -22,15 +22,20 @@ const (
 // Store is the part of [coordinator.Coordinator] that a [Writer] uses.
 type Store interface {
 	reader
+	homes
 
 	KindsOf(ctx context.Context, o coordinator.Options, key kv.Key) ([]kv.ItemKind, error)
 	Put(ctx context.Context, p coordinator.Put) (coordinator.PutResult, error)
 	Mutate(ctx context.Context, m coordinator.Mutation) (coordinator.MutationResult, error)
 	Batch(ctx context.Context, all []*coordinator.Request)
-	Run(ctx context.Context, p coordinator.Procedure) ([]byte, error)
-	ProceduresPerKey() int
 	BucketOf(key kv.Key) (bucket.Entry, error)
 	Defaults() coordinator.Defaults
+}
+
+// homes is the part of a [Store] that the homes of linearizable buckets serve.
+type homes interface {
+	Run(ctx context.Context, p coordinator.Procedure) ([]byte, error)
+	ProceduresPerKey() int
 	StartJournal(ctx context.Context, id uint32, bucket, prefix string)
 	StopJournal(id uint32)
 }

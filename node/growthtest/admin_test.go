@@ -117,7 +117,7 @@ func (i inspector) Cluster() schema.Cluster {
 		})
 	}
 	for partition := range layout.Partitions() {
-		var names []string
+		names := make([]string, 0, layout.Width())
 		for _, id := range layout.Owners(ring.Partition(partition)) {
 			names = append(names, i.node.NodeName(id))
 		}

@@ -189,7 +189,9 @@ func (r *bulkRun) importKeys() {
 func forEachPage[Page any](r *bulkRun, method, path string, visit func(Page)) {
 	for after := ""; ; {
 		var body json.RawMessage
-		var cursor struct{ Next string }
+		var cursor struct {
+			Next string `json:"next"`
+		}
 		var page Page
 		r.admin.exchange(method, path+after, nil, &body)
 		r.check(json.Unmarshal(body, &cursor))
@@ -261,10 +263,13 @@ func (r *bulkRun) rewind() {
 	})
 	r.check(err)
 	defer plan.Close()
-	done, err := plan.Apply(r.t.Context(), func(_ context.Context, body []byte) ([]schema.RewindStep, error) {
+	done, err := plan.Apply(r.t.Context(), func(ctx context.Context, body []byte) ([]schema.RewindStep, error) {
 		var got schema.RewindResult
-		r.admin.exchange(http.MethodPut, fmt.Sprint("/backup/rewind?writers_stopped=", r.leaderless), body, &got)
-		return got.Steps, nil
+		reply, err := r.admin.Put(ctx, fmt.Sprint(firstNode, "/backup/rewind?writers_stopped=", r.leaderless), body)
+		if err == nil {
+			err = json.Unmarshal(reply, &got)
+		}
+		return got.Steps, err
 	}, func(int) {})
 	r.check(err)
 	r.expectCount("recreated keys", done.Recreated, r.keys)
