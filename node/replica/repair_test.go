@@ -422,7 +422,7 @@ func TestLargeValuesTravelInBatches(t *testing.T) {
 	for size, perPage := range map[int]int{24 << 10: 43, 2 << 20: minPageRecords} {
 		synctest.Test(t, func(t *testing.T) {
 			source, r := newTestReplica(t, storage.Options{}), newTestReplica(t, storage.Options{})
-			keys, blobs := make([]kv.Key, 2*perPage), []kv.Blob(nil)
+			keys, blobs := make([]kv.Key, 2*perPage), make([]kv.Blob, 0, 2*perPage)
 			for i := 0; len(blobs) < len(keys); i++ {
 				if k := (kv.Key{Bucket: "b", Name: fmt.Sprint("k", i)}); r.slot(k).Partition == r.partition() {
 					rec, blob := withValue(kv.Record{}, vclock.Actor(i+1), strings.Repeat("v", size), 3)

@@ -168,7 +168,7 @@ func TestRepairByRelease06Lasts(t *testing.T) {
 			f.mustSucceed(f.repo.Put(t.Context(), pack.Name, make([]byte, pack.Size)))
 		}
 		// The first backup of another repository has no generation either.
-		time.Sleep(time.Minute)
+		advanceTime(time.Minute)
 		damaged, other := f.repo, &repository.Repository{Backend: repository.Dir(t.TempDir()), Key: f.repo.Key}
 		f.repo = other
 		f.createNow(incrementally)

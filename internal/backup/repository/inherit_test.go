@@ -66,7 +66,7 @@ func TestFollowerRestartsAfterBackupInOutage(t *testing.T) {
 	for _, keys := range []int{0, 30} {
 		runOutage(t, keys, func(f *followed, hidden map[kv.Key]kv.Record) {
 			_ = f.stop()
-			time.Sleep(time.Second)
+			advanceTime(time.Second)
 			f.checkRecords(f.createNow(incrementally), hidden)
 			f.startFollower()
 			f.checkAdvances(hidden)
@@ -145,7 +145,7 @@ func TestUnreadRecordsComeFromEarlierPointAfterDamage(t *testing.T) {
 	for _, dir := range []string{"packs/", "index/"} {
 		runOutage(t, 30, func(f *followed, hidden map[kv.Key]kv.Record) {
 			_ = f.stop()
-			time.Sleep(time.Second)
+			advanceTime(time.Second)
 			before := f.listFiles(dir)
 			f.createNow(inFull)
 			for _, file := range f.listFiles(dir) {
