@@ -185,7 +185,8 @@ func (all reports) describeUnserved(v ring.View, factors []int) string {
 		})
 		if unserved > 0 {
 			return fmt.Sprintf("keys with n=%d have no read quorum in %d of %d partitions: start the nodes that are down, and wait until "+
-				"all have caught up. Remove a node only if its disk is lost, because that loses the keys that have no other replica", n, unserved, v.Partitions())
+				"all have caught up. Remove a node only if its disk is lost, because that loses the keys that have no other replica",
+				n, unserved, v.Partitions())
 		}
 		if !all.coversPartitions(v, n, func(r report) bool { return r.Vote.HasData }) {
 			return fmt.Sprintf("keys with n=%d may be missing, because none of their replicas could load the restore point: "+
