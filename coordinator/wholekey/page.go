@@ -23,6 +23,9 @@ const (
 	MaxLoad    = pageLoad / 32
 	keyLoad    = 4 << 10
 	recordLoad = 1 << 10 // for each value or item, in addition to its bytes
+	// byteLoad is the load of each byte to be written. A write's timeout runs while it waits for the disk behind the rest of its
+	// page, so a page writes at most 512 KiB concurrently, unless 32 keys have more.
+	byteLoad = 16
 )
 
 // MaxWidePages is how many pages a node writes at full concurrency. Further pages give every key [MaxLoad], so that many
@@ -41,17 +44,16 @@ const maxInspectionAge = time.Second
 
 // EstimateLoad returns the load of the given number of values and items, which have the given size in total.
 func EstimateLoad(records, bytes int) int {
-	return min(min(records, MaxLoad)*recordLoad+bytes, MaxLoad)
+	return min(min(records, MaxLoad)*recordLoad+min(bytes, MaxLoad)*byteLoad, MaxLoad)
 }
 
 // EstimateListedLoad returns the load of a key that was listed with [coordinator.DetailItemSizes].
 func EstimateListedLoad(k *coordinator.ListedKey) int {
-	const loadPerItemByte = 8 // a listing does not count the items, and a typical one has 128 bytes
 	switch {
 	case k.Size == 0:
 		return MaxLoad
 	case k.Items != 0:
-		return min(k.Size, MaxLoad/loadPerItemByte) * loadPerItemByte
+		return EstimateLoad(0, k.Size) // a listing does not count the items
 	}
 	return EstimateLoad(k.Values, k.Size)
 }

@@ -53,6 +53,7 @@ func TestPageConcurrency(t *testing.T) {
 	}{
 		"small keys":       {pages: 1, want: 500},
 		"large new values": {load: MaxLoad, pages: 1, want: 32},
+		"values of 16 KiB": {load: EstimateLoad(1, 16<<10), pages: 1, want: 32},
 		"large old values": {store: uniformStore{valueBytes: 1 << 20}, pages: 1, want: 32},
 		"unknown sizes":    {store: uniformStore{err: &kv.Error{Code: kv.CodeTimeout}}, pages: 1, want: 32},
 		"one key group":    {store: uniformStore{hasHomes: true}, pages: 1, want: 42},
