@@ -215,12 +215,13 @@ func testBackups(t *testing.T, endpoint string) {
 	t.Setenv("STARLING_ENDPOINT", endpoint)
 	expect := func(code int, want string, args ...string) {
 		t.Helper()
-		got := starling(t, "", args...)
+		got := starlingIn(t.Context(), &base.Env{Stdin: strings.NewReader(""), Now: time.Now}, args...) // the cluster dates backups
 		text := got.out + progressLines.ReplaceAllString(got.err, "")
 		if ok, err := regexp.MatchString("(?s)^"+want+"$", text); got.code != code || !ok {
 			t.Errorf("%v: exit %d, want %d\n%swant %s %v", args, got.code, code, text, want, err)
 		}
 	}
+	const note = `note: the target has data, .* --rewind\n`
 	expect(1, ".*there is no backup at .*: make one with starling backup create\n", "backup", "restore", place)
 	expect(0, ".*", "put", "saved/ann", "milk")
 	expect(0, ".*", "set", "add", "saved/tags", "a", "b")
@@ -228,7 +229,7 @@ func testBackups(t *testing.T, endpoint string) {
 	expect(0, ".*", "put", "saved/ann", "eggs")
 	expect(0, `\S+  [\d,]+ keys?, .* new of .*, all replicas read\n`, "backup", "create", place)
 	expect(0, `ok    .*; backup \d+ s old\n`, "doctor")
-	expect(0, `restored 0, already present \d+\n`, "backup", "restore", place)
+	expect(0, `restored 0, already present \d+\n`+note, "backup", "restore", place)
 	expect(0, `BACKUP .*\n\S+-2 .*\n`, "backup", "list", place)
 	expect(0, "eggs", "backup", "get", place, "saved/ann")
 	expect(3, ".*does not contain saved/bob\n", "backup", "get", place, "saved/bob")
@@ -238,10 +239,10 @@ func testBackups(t *testing.T, endpoint string) {
 	expect(2, ".*--keep 0: use 1 or more\n", "backup", "prune", place, "--keep", "0")
 
 	expect(0, ".*", "delete", "saved/ann")
-	expect(0, `restored 0, already present \d+, maybe deleted 1\nmaybe deleted: saved/ann\nskipped .* 1 key: .* --deleted\n`,
+	expect(0, `restored 0, already present \d+, maybe deleted 1\nmaybe deleted: saved/ann\nskipped .* 1 key: .* --deleted\n`+note,
 		"backup", "restore", place)
 	expect(3, ".*", "get", "saved/ann")
-	expect(0, `restored 1, already present \d+\n`, "backup", "restore", place, "--deleted")
+	expect(0, `restored 1, already present \d+\n`+note, "backup", "restore", place, "--deleted")
 	expect(0, "eggs", "get", "saved/ann")
 	packs, err := filepath.Glob(filepath.Join(place, "packs", "*"))
 	if err != nil || len(packs) == 0 {
