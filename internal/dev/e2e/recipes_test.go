@@ -257,6 +257,7 @@ func (r *rehearsal) typeCommand(c pageCommand) {
 	case c.text == "starling doctor": // a cluster on one machine always gets warnings
 		r.await("{ starling doctor >report || test $? = 1; } && grep -q '^ok' report && ! grep FAIL report")
 	default:
+		c.output = strings.ReplaceAll(c.output, "/backup/shop", "shop")
 		if c.text = r.localize(c.text); asksOperator.MatchString(c.text) {
 			c.text += " --yes"
 		}
