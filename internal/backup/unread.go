@@ -94,7 +94,7 @@ func (u Unread) Equal(o Unread) bool {
 // Partial describes a partition of which only some records are unread. It is zero if a gap affects the whole partition.
 // Release 0.6 ignores these fields, and so applies every gap to the whole partition.
 type Partial struct {
-	// UnreadN is [Unread.N], in which bit 0 stands for n=1. It is no gap unless a bucket or a known record has such an n.
+	// UnreadN is [Unread.N], in which bit 0 stands for n=1. It counts as a gap only if a bucket or a known record has such an n.
 	UnreadN bucket.Factors `json:"unread_n,omitempty"`
 	// HasOwnN means that there are unread records outside the unread buckets, because requests have set their n.
 	HasOwnN bool `json:"own_n,omitempty"`

@@ -144,7 +144,7 @@ func (all reports) chooseForcedPoint(pr promotion, points []*Point) *Point {
 	var best, latest *Point // latest is the first point with the fewest unserved partitions
 	var fewestUnserved, mostNodes int
 	for _, p := range points {
-		// A node that is still loading is no reason to give up writes.
+		// A node that is still loading counts too, so that the others do not give up writes for it.
 		willReach := func(r report) bool {
 			return r.keeps(p) || (pr.isRepositoryUsable && r.isReachable() && r.Status.Problem == "")
 		}
