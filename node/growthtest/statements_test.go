@@ -304,7 +304,10 @@ var redisStatements = []statement{
 		examples: []example{
 			"EVAL $SCRIPT 1 @set", "EVAL_RO $SCRIPT 1 @set", "SCRIPT LOAD $SCRIPT => EVALSHA $SHA 1 @set",
 			"SCRIPT LOAD $SCRIPT => EVALSHA_RO $SHA 1 @set",
-			"WATCH @set @hash ; MULTI ; SADD @set n# ; HLEN @hash ; STRLEN @text ; ZRANGE @zset 0 9 ; ZRANK @zset m$MID ; EXEC",
+			// Each replica builds its own index for ZRANK. The plain reads before this example may all have gone to other replicas
+			// than the home, so a first transaction builds the index there.
+			"MULTI ; SADD @set p# ; ZRANK @zset m$MID ; EXEC => " +
+				"WATCH @set @hash ; MULTI ; SADD @set n# ; HLEN @hash ; STRLEN @text ; ZRANGE @zset 0 9 ; ZRANK @zset m$MID ; EXEC",
 		},
 	},
 	{cost: constant, note: "For each key.", examples: []example{"WATCH @set @zset @list @text"}},
