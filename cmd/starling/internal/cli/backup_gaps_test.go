@@ -143,6 +143,10 @@ func TestOlderBackupFillsOnlyGaps(t *testing.T) {
 		target := startBackupCluster(t, node.RepairOptions{})
 		target.repository = c.repository
 		expectOutcome(t, target.try("backup", "restore", c.repository), 1, "users/lost")
+		if r := target.try(append([]string{"backup", "restore", c.repository, "--at", older.ID, "--dry-run"}, flags...)...); r.code != 0 ||
+			strings.Contains(r.err, "equal to the backup") {
+			t.Errorf("%v: filling gaps must not advise replacing the data: %+v", flags, r)
+		}
 		if got := target.restore(append(flags, "--at", older.ID)...); !slices.Equal(got.Older, []string{"users/lost"}) {
 			t.Errorf("%v: the keys with older values are %v", flags, got.Older)
 		}

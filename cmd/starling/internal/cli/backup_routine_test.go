@@ -155,6 +155,9 @@ func TestRestoreNamesReplacement(t *testing.T) {
 			}
 			cluster.run(args...)
 		}
+		if !strings.Contains(r.err, "run starling") {
+			t.Fatalf("no advice: %+v", r)
+		}
 		cluster.expectExport(r.err, "carts", want)
 	}
 	followAdvice(c, c.try("backup", "restore", c.repository, at, "--bucket=carts"))

@@ -327,7 +327,8 @@ func (c *backupRestoreCmd) restore(
 	if options.Newer, err = target.findNewerRestores(ctx, v, options, restored, env.Stderr); err != nil {
 		return out, err
 	}
-	fillsGaps := c.OnlyLost || len(options.Newer) > 0 // the target's data is then wanted, so advice on replacing it would do harm
+	// While an operator fills gaps, advice on replacing the target's data would do harm. A restore that has finished left no gaps.
+	fillsGaps := c.OnlyLost || (len(options.Newer) > 0 && suspended)
 	if options.TargetBucket == "" && !fillsGaps && c.hasData(ctx, target, options.Only) {
 		base.Printf(env.Stderr, "note: the target has data, and a restore neither removes nor overwrites any: %s\n",
 			c.adviseReplacement(options.Manifest, options.Only, target.ID()))
