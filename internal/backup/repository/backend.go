@@ -172,7 +172,7 @@ func syncDir(path string) error {
 // RemovePartial implements [Backend].
 func (d Dir) RemovePartial(before time.Time) error {
 	var errs []error
-	for _, dir := range []string{"", packDir, indexDir, manifestDir, segmentDir, changeDir} {
+	for _, dir := range []string{"", packDir, indexDir, manifestDir, claimDir, segmentDir, changeDir} {
 		files, err := os.ReadDir(d.path(dir))
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			errs = append(errs, err)

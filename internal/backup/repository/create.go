@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"path"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -551,15 +552,11 @@ func (b *creation) commit(ctx context.Context) (*backup.Manifest, error) {
 	if b.parentID != "" && !slices.ContainsFunc(all, func(f File) bool { return idOf(f.Name) == b.parentID }) {
 		return nil, errors.Join(errPruned, b.removeCheckpoint(ctx))
 	}
-	b.ID, b.Ended = nextID(all, b.Time), cmp.Or(b.Ended, slices.MaxFunc([]time.Time{b.Time, b.Now().UTC()}, time.Time.Compare))
+	b.Ended = cmp.Or(b.Ended, slices.MaxFunc([]time.Time{b.Time, b.Now().UTC()}, time.Time.Compare))
 	if b.foundLoss.Load() && b.fold == nil { // a follower may still build on the lost file
 		b.Generation++
 	}
-	text, err := b.Encode()
-	if err != nil {
-		return nil, err
-	}
-	if _, _, err := b.storeFile(ctx, manifestDir, b.ID+"_", compress(text)); err != nil {
+	if err := b.storeManifest(ctx, all); err != nil {
 		return nil, err
 	}
 	if b.fold == nil && b.Generation > 0 {
@@ -571,6 +568,60 @@ func (b *creation) commit(ctx context.Context) (*backup.Manifest, error) {
 	// next backup ignores it unless it is newer than this backup.
 	_ = b.removeCheckpoint(ctx)
 	return &b.Manifest, nil
+}
+
+// storeManifest gives the backup an ID that follows those of the listed manifests, and stores it. Without the claim, two backups
+// that end concurrently would get the same ID, which could select only one of them.
+//
+// Each writer stores its claim before it looks for rivals, so at least one of two finds the other, and moves on to a later ID.
+func (b *creation) storeManifest(ctx context.Context, listed []File) error {
+	var claims []string
+	defer func() {
+		for _, claim := range claims {
+			_ = b.Remove(ctx, claim) // the credentials may not allow deletes, and Prune removes old claims
+		}
+	}()
+	for {
+		b.ID = nextID(listed, b.Time)
+		text, err := b.Encode()
+		if err != nil {
+			return err
+		}
+		name, sealed, err := b.sealFile(manifestDir, b.ID+"_", compress(text))
+		if err != nil {
+			return err
+		}
+		if b.fold != nil && b.Chain == nil { // a temporary fold is never listed
+			return b.Put(ctx, name, sealed)
+		}
+		own := path.Base(name)
+		claims = append(claims, claimDir+own)
+		if listed, err = b.claimID(ctx, claimDir+own); err != nil {
+			return err
+		}
+		rivals := slices.DeleteFunc(slices.Clone(listed), func(f File) bool { return idOf(f.Name) != b.ID || path.Base(f.Name) == own })
+		if len(rivals) == 0 {
+			return b.Put(ctx, name, sealed)
+		}
+		for _, rival := range rivals { // rivals that have found each other must not all choose the same ID again
+			if path.Base(rival.Name) < own {
+				listed = append(listed, File{Name: nextID(listed, b.Time) + "_"})
+			}
+		}
+	}
+}
+
+// claimID stores a claim, and returns all claims and manifests.
+func (v *Repository) claimID(ctx context.Context, claim string) ([]File, error) {
+	if err := v.Put(ctx, claim, nil); err != nil {
+		return nil, err
+	}
+	claims, err := v.listFiles(ctx, claimDir) // first, because a claim is removed once its manifest is stored
+	if err != nil {
+		return nil, err
+	}
+	manifests, err := v.listFiles(ctx, manifestDir)
+	return append(claims, manifests...), err
 }
 
 // packer collects records into compressed files (packs) and stores them.

@@ -5,9 +5,11 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"filippo.io/age"
@@ -73,6 +75,45 @@ func TestBackupIDOrder(t *testing.T) {
 	if m := c.create(t, v); m.ID != "2026-12-20T0300-12" {
 		t.Errorf("%s comes after number 11", m.ID)
 	}
+}
+
+// slowDir is a directory whose writes take a second, so that concurrent backups in a synctest bubble proceed in lockstep.
+type slowDir struct{ repository.Dir }
+
+func (d slowDir) Put(ctx context.Context, name string, data []byte) error {
+	time.Sleep(time.Second)
+	defer time.Sleep(time.Second)
+	return d.Dir.Put(ctx, name, data)
+}
+
+func TestConcurrentBackupsGetDifferentIDs(t *testing.T) {
+	dir := repository.Dir(t.TempDir())
+	synctest.Test(t, func(t *testing.T) {
+		v := &repository.Repository{Backend: slowDir{dir}}
+		stored := make([]*backup.Manifest, 4)
+		var backups sync.WaitGroup
+		for i := range stored {
+			backups.Go(func() {
+				c := newCluster("one")
+				c.put(key(i), "v")
+				var err error
+				if stored[i], err = v.Create(t.Context(), c, c.creation()); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		if backups.Wait(); t.Failed() {
+			return
+		}
+		for _, want := range stored {
+			if got, err := v.Choose(t.Context(), want.ID); err != nil || !slices.Equal(got.Spans, want.Spans) {
+				t.Errorf("%s does not select its backup: %v", want.ID, err)
+			}
+		}
+		if claims, err := dir.List(t.Context(), "claims/"); err != nil || len(claims) > 0 {
+			t.Errorf("claims are left: %v, %v", claims, err)
+		}
+	})
 }
 
 // If the latest manifest is damaged, the next backup builds on the one before it.

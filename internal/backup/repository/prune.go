@@ -136,16 +136,18 @@ func (v *Repository) removeManifests(ctx context.Context, removed []ListEntry, o
 	return ids, nil
 }
 
-// listUnneeded returns the indexes and packs that only removed backups refer to, and the orphans.
-func (v *Repository) listUnneeded(ctx context.Context, needed, old map[string]bool, now time.Time) ([]File, error) {
-	indexes, err := v.listFiles(ctx, indexDir)
-	if err != nil {
-		return nil, err
+// listUnneeded returns the indexes and packs that only removed backups refer to, the orphans, and the leftover claims.
+func (v *Repository) listUnneeded(ctx context.Context, needed, old map[string]bool, now time.Time) (all []File, _ error) {
+	for _, dir := range []string{indexDir, packDir, claimDir} {
+		files, err := v.listFiles(ctx, dir)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, files...)
 	}
-	packs, err := v.listFiles(ctx, packDir)
-	return slices.DeleteFunc(append(indexes, packs...), func(f File) bool {
+	return slices.DeleteFunc(all, func(f File) bool {
 		return needed[f.Name] || (!old[f.Name] && now.Sub(f.Time) < orphanAge)
-	}), err
+	}), nil
 }
 
 // spareComplete adds the further backups that must stay to keep, and returns their IDs.

@@ -82,6 +82,12 @@ func TestAppendOnlyCredentials(t *testing.T) {
 	if _, err := backend.Get(t.Context(), "unfinished.zst"); !errors.Is(err, repository.ErrNoFile) {
 		t.Errorf("the checkpoint of an interrupted backup was not removed: %v", err)
 	}
+	for age, want := range []int{3, 0} { // in days; a recent claim may belong to a running backup
+		_, err := prunes.Prune(t.Context(), repository.Retention{Keep: 1}, time.Now().Add(time.Duration(age)*25*time.Hour))
+		if claims, _ := backend.List(t.Context(), "claims/"); err != nil || len(claims) != want {
+			t.Errorf("%d claims are left after %d days, want %d: %v", len(claims), age, want, err)
+		}
+	}
 }
 
 func TestPruneKeepsCheckpointBesideFollower(t *testing.T) {

@@ -29,6 +29,7 @@ const (
 	packDir          = "packs/"
 	indexDir         = "index/"
 	manifestDir      = "backups/"
+	claimDir         = "claims/" // see [creation.storeManifest]
 	unfinished       = "unfinished"
 	compressedSuffix = ".zst"
 )
