@@ -230,8 +230,8 @@ func (u *inventoryUpdate) finishLeaf(point *merkle.Tree, leaf uint8, isWhole boo
 		return err
 	}
 	changes := u.selectChanges(records, received, isWhole)
-	for key, r := range changes {
-		if records[key] = r; r.digest == 0 {
+	for _, key := range slices.SortedFunc(maps.Keys(changes), kv.Key.Compare) { // the order of the removals affects the segment's name
+		if records[key] = changes[key]; changes[key].digest == 0 {
 			if err := remove(key); err != nil {
 				return err
 			}

@@ -3,6 +3,7 @@ package repository
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"time"
 
@@ -101,8 +102,8 @@ func (h History) selectNeededChains(start, now time.Time) map[string]bool {
 // selectExpired returns the segments, and those of their packs, that are not retained. The kept backups must be readable.
 func (h History) selectExpired(kept []ListEntry, packs []File, r Retention, now time.Time) (expired []File) {
 	bases := h.selectBases(kept, r, now)
-	for chain, segments := range h.chains {
-		for _, s := range segments {
+	for _, chain := range slices.Sorted(maps.Keys(h.chains)) {
+		for _, s := range h.chains[chain] {
 			if base := bases[chain]; base == nil || s.Number <= base.Chain.Number {
 				expired = append(expired, File{Name: s.File, Size: s.size})
 			}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"iter"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -115,13 +116,13 @@ func (v *Repository) readSegmentPacks(ctx context.Context, s *backup.Segment, sp
 			partitions[name] = append(partitions[name], c.Partition)
 		}
 	}
-	for name, valid := range partitions {
+	for _, name := range slices.Sorted(maps.Keys(partitions)) {
 		data, err := v.loadFile(ctx, name)
 		if err != nil {
 			return err
 		}
 		err = expandChanges(data, func(r backup.Record) error {
-			if !slices.Contains(valid, space.Partition(r.Key)) {
+			if !slices.Contains(partitions[name], space.Partition(r.Key)) {
 				return nil
 			}
 			return fn(r)

@@ -73,6 +73,7 @@ type Route struct {
 	stored      time.Time
 	isUndoPoint bool
 	hasGaps     bool
+	defaultN    bucket.Factors
 	examined    Position // how far CountGaps has read
 }
 
@@ -145,14 +146,11 @@ func (t *Tail) loadRoute(ctx context.Context, file string, stored time.Time) (*R
 		if err != nil {
 			return nil, err
 		}
-		base, examined := locateBackup(file, m), locateBackup(file, m)
-		factors := m.ParseFactors()
-		examined.Gaps = slices.DeleteFunc(examined.Gaps, func(p int) bool {
-			return m.Parts[p].UnreadN != 0 && m.Parts[p].UnreadN&factors.Default == 0 && m.Parts[p].UnreadN < bucket.FactorsOf(3)
-		})
+		base, examined, defaultN := locateBackup(file, m), locateBackup(file, m), m.ParseFactors().Default
+		examined.Gaps = slices.DeleteFunc(examined.Gaps, func(p int) bool { return isMinorGap(m.Parts[p].Partial, defaultN) })
 		t.routes[file] = &Route{
 			Base: base, Tip: base, HasTokens: len(m.Access) > 0, manifest: file, stored: stored, isUndoPoint: m.IsUndoPoint, examined: examined,
-			hasGaps: len(m.Gaps()) > 0, BaseGaps: len(examined.Gaps),
+			hasGaps: len(m.Gaps()) > 0, BaseGaps: len(examined.Gaps), defaultN: defaultN,
 		}
 		t.noteEnd(base)
 	}
@@ -301,14 +299,25 @@ func (t *Tail) collectTips() map[string]Position {
 
 var errNoGaps = errors.New("the restore point is complete")
 
-// CountGaps returns the number of partitions that are still incomplete at a route's tip. A gap does not count if it affects only records
-// with fewer than three replicas, and fewer than the default. One failed node causes that, and must not stop all other records.
+// isMinorGap reports whether a gap affects only records with fewer than three replicas, and fewer than the default. One failed node
+// causes that, and must not stop all other records.
+func isMinorGap(p backup.Partial, defaultN bucket.Factors) bool {
+	return p.UnreadN != 0 && p.UnreadN&defaultN == 0 && p.UnreadN < bucket.FactorsOf(3)
+}
+
+// CountGaps returns the number of partitions that are still incomplete at a route's tip, apart from those with a minor gap.
 func (t *Tail) CountGaps(ctx context.Context, r *Route) (int, error) {
 	if len(r.examined.Gaps) == 0 {
 		return 0, nil
 	}
 	err := t.ReadSegments(ctx, r.examined, &r.Tip, func(s *Step) error {
-		if r.examined = s.Position; len(s.Gaps) == 0 {
+		gaps := slices.DeleteFunc(slices.Clone(r.examined.Gaps), func(p int) bool {
+			return slices.ContainsFunc(s.Changes, func(c backup.PartChange) bool {
+				return c.Partition == p && (c.Gap == "" || isMinorGap(c.Partial, r.defaultN))
+			})
+		})
+		r.examined = s.Position
+		if r.examined.Gaps = gaps; len(gaps) == 0 {
 			return errNoGaps
 		}
 		return nil
@@ -363,7 +372,8 @@ const (
 // ReadActivity evaluates the listings so far, and reads the last segment of each chain that may still grow.
 func (t *Tail) ReadActivity(ctx context.Context, space backup.Space) (a Activity, _ error) {
 	a.Ranking = t.ranking
-	for _, end := range t.ends {
+	for _, chain := range slices.Sorted(maps.Keys(t.ends)) {
+		end := t.ends[chain]
 		if end.seen.After(a.LastSeen) {
 			a.LastSeen = end.seen
 		}
