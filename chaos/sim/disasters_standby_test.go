@@ -99,10 +99,11 @@ func (s *standbyCluster) require(err error) {
 // startNode starts a node as a standby. Once it is promoted, it restarts as an ordinary node.
 func (s *standbyCluster) startNode(m *machine) {
 	m.starts++
+	pause := m.disk.NewStoreDelay(m.starts)
 	c, err := core.Open(m.id, core.World{
 		Engine: m.disk.OpenEngine(), Binder: m, Now: m.clock.now, Random: random.NewStream(s.run.rng.Uint64()).Next, Log: zap.NewNop(),
 	}, core.Options{
-		Standby: true, Defaults: coordinator.Defaults{N: s.run.defaultN}, Storage: storage.Options{BeforeRound: m.disk.NewStoreDelay(m.starts)},
+		Standby: true, Defaults: coordinator.Defaults{N: s.run.defaultN}, Storage: storage.Options{BeforeRound: pause, AfterDone: pause},
 	})
 	s.require(err)
 	s.require(c.Views().Learn(s.view))

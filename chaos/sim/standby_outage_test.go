@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/dev/trials"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -67,8 +68,12 @@ func (r *standbyRun) expectServed(at *machine) {
 	want := r.findPromotedState()
 	for _, key := range slices.SortedFunc(maps.Keys(want.records), kv.Key.Compare) {
 		var got coordinator.GetResult
+		get := coordinator.Get{Key: key}
+		if want.records[key].Record.NMax == 1 {
+			get.N = 1
+		}
 		err := r.runRequest("read", func(ctx context.Context) (err error) {
-			got, err = at.process.Coordinator().Get(ctx, coordinator.Get{Key: key})
+			got, err = at.process.Coordinator().Get(ctx, get)
 			return err
 		})
 		if err != nil || len(got.Values) == 0 {
@@ -200,18 +205,22 @@ func TestStandbyGoesBackOnlyForAReason(t *testing.T) {
 		lag                 time.Duration
 		smallN              int // the n with which the key of a bucket with n=1 was written; -1 if that bucket is empty
 		isOneDown, goesBack bool
+		hasOwnN             bool // a request has written a key with n=1
 	}{
 		"to spare a node the quarantine": {goesBack: true},
 		"not far for that":               {lag: 3 * time.Minute},
 		"for a quorum":                   {lag: 3 * time.Minute, isOneDown: true, goesBack: true},
 		"for an only replica":            {lag: 3 * time.Minute, smallN: 1, goesBack: true},
 		"for the only one that is read":  {lag: 3 * time.Minute, smallN: 3, goesBack: true},
+		"for the n of a request":         {lag: 3 * time.Minute, hasOwnN: true, goesBack: true},
 		"not for an empty bucket":        {lag: 3 * time.Minute, smallN: -1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			playStandbyScene(t, func(r *standbyRun, behind *machine, stopFollower func()) {
 				if c.smallN != 0 {
 					r.addBucketWithOneReplica(c.smallN)
+				} else if c.hasOwnN {
+					r.addKeyWithN(1)
 				}
 				r.startAllNodes()
 				want, survivors := r.primary.state, r.machines
@@ -243,11 +252,15 @@ func (r *standbyRun) addBucketWithOneReplica(n int) {
 		p.catalog.Buckets = append(p.catalog.Buckets, []byte(`{"bucket":"unreplicated","n":1}`))
 	})
 	if n > 0 {
-		key := r.findInPartition(func(name string) kv.Key { return kv.Key{Bucket: "unreplicated", Name: name} })
-		record := foreignRecord(key, false).Record
-		record.NMax, record.Live[0].Value.N = uint8(n), uint8(n)
-		r.showState(r.primary.state.addRecord(key, record), 4*time.Second)
+		r.addKeyWithN(n)
 	}
+}
+
+func (r *standbyRun) addKeyWithN(n int) {
+	key := r.findInPartition(func(name string) kv.Key { return kv.Key{Bucket: "unreplicated", Name: name} })
+	record := foreignRecord(key, false).Record
+	record.NMax, record.Live[0].Value.N = uint8(n), uint8(n)
+	r.showState(r.primary.state.addRecord(key, record), 4*time.Second)
 }
 
 // A node is down, but no key depends on it.
@@ -305,6 +318,36 @@ func TestStandbyReportsUnservedData(t *testing.T) {
 			}
 			r.startNode(down)
 			r.expectServed(m)
+		})
+	}
+}
+
+// A node misses the promotion, and is removed. That loses data only if the node had the only replica of a key.
+func TestStandbyReportsRemovedReplica(t *testing.T) {
+	for name, c := range map[string]struct {
+		addData func(*standbyRun)
+		isLost  bool
+	}{
+		"bucket with n=1":  {func(r *standbyRun) { r.addBucketWithOneReplica(1) }, true},
+		"request with n=1": {func(r *standbyRun) { r.addKeyWithN(1) }, true},
+		"request with n=2": {func(r *standbyRun) { r.addKeyWithN(2) }, false},
+		"empty bucket":     {func(r *standbyRun) { r.addBucketWithOneReplica(-1) }, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			playStandbyScene(t, func(r *standbyRun, dead *machine, stopFollower func()) {
+				c.addData(r)
+				r.startAllNodes()
+				stopFollower()
+				r.loseRepository(without(r.machines, dead)...)
+				m := r.owners[1]
+				r.expectPromotion(m, true, r.primary.state)
+				r.awaitPromoted()
+				director{t: r.t, w: r.world}.completeChange(m, rebalance.KindRemove, dead)
+				r.wait(time.Minute)
+				if got := r.describeUnserved(m); (got != "") != c.isLost || (c.isLost && !strings.Contains(got, "n=1 may be missing")) {
+					r.t.Errorf("the status reports %q, want a loss: %v", got, c.isLost)
+				}
+			})
 		})
 	}
 }

@@ -172,15 +172,15 @@ func (all reports) predictUnserved(pr promotion, willReach func(report) bool) (c
 
 // describeUnserved returns [Status.Unserved].
 func (all reports) describeUnserved(v ring.View, factors []int) string {
-	isPromoted := func(r report) bool { return r.Status.State == StatePromoted }
+	isServing := func(r report) bool { return r.Status.State == StatePromoted || r.Status.State == StateOrdinary }
 	for _, n := range slices.Backward(factors) {
 		unserved := all.countPartitions(v, n, func(partition int, replicas reports) bool {
 			return !replicas.hasMajority(func(r report) bool {
 				if r.SyncedN == nil && !r.Vote.HasData { // release 0.6 does not say how far it has copied
-					return replicas.count(isPromoted) == len(replicas)
+					return replicas.count(isServing) == len(replicas)
 				}
 				syncedN, isCatchingUp := r.SyncedN[partition]
-				return isPromoted(r) && (!isCatchingUp || syncedN >= n)
+				return isServing(r) && (!isCatchingUp || syncedN >= n)
 			})
 		})
 		if unserved > 0 {
@@ -189,8 +189,8 @@ func (all reports) describeUnserved(v ring.View, factors []int) string {
 				n, unserved, v.Partitions())
 		}
 		if !all.coversPartitions(v, n, func(r report) bool { return r.Vote.HasData }) {
-			return fmt.Sprintf("keys with n=%d may be missing, because none of their replicas could load the restore point: "+
-				"see starling quarantine", n)
+			return fmt.Sprintf("keys with n=%d may be missing, because their replicas could not load the restore point, or are no longer "+
+				"members: see starling quarantine, or restore the point with starling backup restore --deleted", n)
 		}
 	}
 	return ""

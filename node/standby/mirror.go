@@ -57,6 +57,12 @@ type mirroredPart struct {
 	Reap  uint64      `json:"reap,omitempty"`
 	// IsSubset means that the partition has had records of which this node is not a replica, so the roots may differ.
 	IsSubset bool `json:"subset,omitempty"`
+	// SkippedN holds the replication factors of those records. Release 0.6 omits it.
+	SkippedN bucket.Factors `json:"skipped_n,omitempty"`
+}
+
+func (p *mirroredPart) noteSkipped(n int) {
+	p.IsSubset, p.SkippedN = true, p.SkippedN|bucket.FactorsOf(n)
 }
 
 func loadJSON(store *storage.Store, name string, into any) error {
@@ -140,7 +146,9 @@ func (m *mirror) applyStep(ctx context.Context, step *repository.Step, parts []m
 	for _, c := range step.Changes {
 		part := &parts[c.Partition]
 		part.Root, part.Reap, part.Local = c.Root, c.Reap, m.readTree(c.Partition).Root()
-		part.IsSubset = part.IsSubset && part.Local != part.Root
+		if part.Local == part.Root {
+			part.IsSubset, part.SkippedN = false, 0
+		}
 		matches = matches && (part.IsSubset || part.Local == part.Root)
 	}
 	if !matches || (!wasExact && !m.matchesStore(parts)) {
@@ -176,8 +184,8 @@ func (m *mirror) writeRecords(ctx context.Context, w *writer, step *repository.S
 			return err
 		}
 		if !r.Record.Absent() && !m.view.Owns(m.core.ID(), ring.Partition(p), int(r.Record.NMax)) {
-			// An earlier record of the key may have had a larger n, and must be removed.
-			parts[p].IsSubset, r.Record, r.Blobs = true, kv.Record{}, nil
+			parts[p].noteSkipped(int(r.Record.NMax))
+			r.Record, r.Blobs = kv.Record{}, nil // an earlier record of the key may have had a larger n, and must be removed
 		}
 		if r.Record.Absent() && m.core.Store().LeafEmpty(uint16(p), r.Key.Leaf()) {
 			return nil
@@ -224,7 +232,7 @@ func (c comparedStore) SkipRecord(ctx context.Context, p int, e backup.Entry) (b
 	if n == 0 || m.view.Owns(m.core.ID(), ring.Partition(p), n) {
 		return false, nil
 	}
-	c.parts[p].IsSubset = true
+	c.parts[p].noteSkipped(n)
 	return true, m.adoptEpoch(ctx, p, e.Key, epoch)
 }
 
@@ -233,15 +241,37 @@ func (c comparedStore) ScanLeaf(ctx context.Context, p int, leaf uint8, fn func(
 	return scanLeaf(ctx, c.mirror.core.Store(), leafID{uint16(p), leaf}, fn)
 }
 
+// collectSmallN returns the replication factors of the records that this node lacks, although it is among the first defaultN replicas
+// of their partition. It also reveals an n that only a request has set.
+func (m *mirror) collectSmallN(defaultN int) (factors bucket.Factors) {
+	for p, part := range m.parts {
+		if part.IsSubset && m.view.Owns(m.core.ID(), ring.Partition(p), defaultN) {
+			factors |= cmp.Or(part.SkippedN, bucket.FactorsOf(1))
+		}
+	}
+	return factors
+}
+
+// listRanks returns [vote.Ranks]. A layout other than the first does not show which records the node has loaded.
+func (m *mirror) listRanks(hasFirstLayout bool) []uint8 {
+	ranks := make([]uint8, len(m.parts))
+	for p, part := range m.parts {
+		if !part.IsSubset {
+			ranks[p] = 1
+		} else if hasFirstLayout {
+			ranks[p] = uint8(slices.Index(m.view.Owners(ring.Partition(p), kv.MaxN), m.core.ID()) + 1)
+		}
+	}
+	return ranks
+}
+
 var errHasRecord = errors.New("the bucket has a record")
 
 // hasOnlyFullN reports whether all records of this node's partitions have at least defaultN replicas, and are read from as many.
 // The store must hold a point. A record with a small n is either in a bucket with such an n, or missing from a later replica.
 func (m *mirror) hasOnlyFullN(buckets bucket.Table, defaultN int) bool {
-	for p, part := range m.parts {
-		if part.IsSubset && m.view.Owns(m.core.ID(), ring.Partition(p), defaultN) {
-			return false
-		}
+	if m.collectSmallN(defaultN) != 0 {
+		return false
 	}
 	for name, e := range buckets.All() {
 		if slices.Min(append(e.Factors.All(), e.NOrDefault(defaultN))) >= defaultN {

@@ -68,7 +68,7 @@ func (s *Standby) tryPromote(ctx context.Context, isForced bool) (*Point, error)
 		isForced: isForced, isRepositoryUsable: isResponsive && reference.Status.Problem == "",
 	})
 	if err == nil && !isForced {
-		smallestN := all.selectFactors(view, st.factors, s.defaultN(), p)[0]
+		smallestN := max(st.findSmallestN(), all.selectFactors(view, st.factors, s.defaultN(), p)[0]) // only a bucket's n causes a refusal
 		err = cmp.Or(checkNewest(st.activity.Ranking, p), all.checkLosses(view, smallestN, p, st.hadTokens))
 	}
 	if err = cmp.Or(all.checkSettings(reference.Primary), err); err != nil {
@@ -164,7 +164,7 @@ func (s *Standby) awaitReplicas(ctx context.Context) (reports, error) {
 				progress += r.Progress
 			}
 		}
-		isWorthWaiting := all.isWorthWaiting(s.cfg.Core.Views().Current(), st.findSmallestN(), target)
+		isWorthWaiting := all.isWorthWaiting(s.cfg.Core.Views().Current(), all.addSmallN(st.factors)[0], target)
 		if all.findDecision() != nil || timer.hasStalled(progress) || !isWorthWaiting {
 			return all, nil
 		}
@@ -233,9 +233,18 @@ func (s *Standby) finishPromotion(ctx context.Context, p *Point) error {
 	if err != nil {
 		return err
 	}
-	hasOnlyFullN := hasData && s.loader.mirror.hasOnlyFullN(c.Buckets(), s.defaultN())
+	return s.storeFinishedVote(ctx, hasData)
+}
+
+func (s *Standby) storeFinishedVote(ctx context.Context, hasData bool) error {
+	var held vote
+	if m := s.loader.mirror; hasData {
+		held.HasOnlyFullN, held.SmallN = m.hasOnlyFullN(m.core.Buckets(), s.defaultN()), m.collectSmallN(s.defaultN())
+		held.Ranks = m.listRanks(s.checkLayout() == nil)
+	}
 	return s.storeVote(ctx, func(v vote) vote {
-		v.Repository, v.HasData, v.HasOnlyFullN = s.cfg.Repository.String(), hasData, hasOnlyFullN
+		v.Repository, v.HasData = s.cfg.Repository.String(), hasData
+		v.HasOnlyFullN, v.SmallN, v.Ranks = held.HasOnlyFullN, held.SmallN, held.Ranks
 		return v
 	})
 }

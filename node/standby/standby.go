@@ -97,8 +97,9 @@ type state struct {
 	activity     repository.Activity // as of the last search that a promotion has requested
 	hadTokens    bool
 	buckets      bucket.Table
-	factors      []int // see listFactors
-	hasOnlyFullN bool  // see [mirror.hasOnlyFullN]
+	factors      []int          // see listFactors
+	hasOnlyFullN bool           // see [mirror.hasOnlyFullN]
+	smallN       bucket.Factors // see [mirror.collectSmallN]
 
 	problem, settingsProblem, diskProblem error
 
@@ -292,9 +293,10 @@ func (s *Standby) publishCatalog() {
 func (s *Standby) publishPoint() {
 	m := s.loader.mirror
 	runs, hasOnlyFullN := m.listRuns(), m.isExact && m.hasOnlyFullN(s.readState().buckets, s.defaultN())
+	smallN := m.collectSmallN(s.defaultN())
 	s.updateState(func(st *state) {
 		old := st.point
-		if st.isBusy, st.runs, st.hasOnlyFullN = false, runs, hasOnlyFullN; !m.isExact {
+		if st.isBusy, st.runs, st.hasOnlyFullN, st.smallN = false, runs, hasOnlyFullN, smallN; !m.isExact {
 			st.point = nil
 			return
 		}

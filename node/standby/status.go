@@ -100,7 +100,7 @@ func (s *Standby) buildReport() report {
 	return report{
 		Status: n, Vote: st.vote, IsBusy: st.isBusy, Settings: s.cfg.Settings, Primary: st.primary, Runs: st.runs, SyncedN: s.listUnsynced(),
 		IsSearching: st.searchesDone < s.searchesWanted.Load(), Progress: s.progress.Load(),
-		HasOnlyFullN: st.hasOnlyFullN,
+		HasOnlyFullN: st.hasOnlyFullN, SmallN: st.smallN,
 	}
 }
 
@@ -128,8 +128,8 @@ func (s *Standby) Status(ctx context.Context) Status {
 	out := Status{Repository: s.PromotedFrom(), Promoted: all.findDecision()}
 	if s.loader != nil {
 		out.Repository, out.IsStandby = s.cfg.Repository.String(), true
-	} else if c := s.cfg.Core; s.checkLayout() == nil { // after a rebalancing, the votes no longer show where the data is
-		view := c.Views().Current()
+	} else {
+		c, view := s.cfg.Core, s.cfg.Core.Views().Current()
 		out.Unserved = all.describeUnserved(view, all.selectFactors(view, listFactors(c.Buckets(), s.defaultN()), s.defaultN(), nil))
 	}
 	for _, r := range all {

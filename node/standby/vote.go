@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -35,6 +36,11 @@ type vote struct {
 	HasData    bool   `json:"has_data,omitempty"`
 	// HasOnlyFullN is the result of [mirror.hasOnlyFullN] for Point, if HasData is set.
 	HasOnlyFullN bool `json:"only_full_n,omitempty"`
+	// SmallN is the result of [mirror.collectSmallN] for Point, if HasData is set.
+	SmallN bucket.Factors `json:"small_n,omitempty"`
+	// Ranks holds, if HasData is set, the node's position among the replicas of each partition at the promotion. It is 1 if the
+	// node had all records of the partition, and 0 if it was no replica. Release 0.6 omits it.
+	Ranks []uint8 `json:"ranks,omitempty"`
 }
 
 func (v vote) isFinished() bool { return v.Repository != "" }
@@ -71,8 +77,19 @@ type report struct {
 	SyncedN map[int]int `json:"synced_n"`
 	// HasOnlyFullN is the result of [mirror.hasOnlyFullN] for the point in the node's status.
 	HasOnlyFullN bool `json:"only_full_n,omitempty"`
+	// SmallN is the result of [mirror.collectSmallN] for that point.
+	SmallN bucket.Factors `json:"small_n,omitempty"`
 
 	id kv.NodeID
+}
+
+// isReplica reports whether a node is among the first n replicas of a partition or, once it is promoted, whether it was at that time.
+// A later layout would hide a loss: the successor of a removed node is a replica, but has none of the keys that only that node had.
+func (r report) isReplica(v ring.View, partition, n int) bool {
+	if ranks := r.Vote.Ranks; partition < len(ranks) {
+		return ranks[partition] != 0 && int(ranks[partition]) <= n
+	}
+	return v.Owns(r.id, ring.Partition(partition), n)
 }
 
 func (r report) isReachable() bool { return r.Status.State != StateUnreachable }
@@ -150,7 +167,23 @@ func (all reports) countPartitions(v ring.View, n int, matches func(partition in
 
 // coversPartitions reports whether a matching node is among the first n replicas of every partition.
 func (all reports) coversPartitions(v ring.View, n int, matches func(report) bool) bool {
-	return all.countPartitions(v, n, func(_ int, replicas reports) bool { return replicas.count(matches) == 0 }) == 0
+	matching := slices.DeleteFunc(slices.Clone(all), func(r report) bool { return !matches(r) })
+	for p := range v.Partitions() {
+		if !slices.ContainsFunc(matching, func(r report) bool { return r.isReplica(v, p, n) }) {
+			return false
+		}
+	}
+	return true
+}
+
+// addSmallN adds the n of each record that a node has reported as skipped. A request may have set it, so no bucket need have it.
+// Without that n, a forced promotion could send the only replica of such a record to quarantine, and report no loss.
+func (all reports) addSmallN(factors []int) []int {
+	var small bucket.Factors
+	for _, r := range all {
+		small |= r.SmallN | r.Vote.SmallN
+	}
+	return slices.Compact(slices.Sorted(slices.Values(append(small.All(), factors...))))
 }
 
 // selectFactors returns the factors that have data at the point p. It drops those below defaultN if the nodes that have reached p prove
@@ -162,9 +195,9 @@ func (all reports) selectFactors(v ring.View, factors []int, defaultN int, p *Po
 		return r.Vote.HasOnlyFullN || (r.HasOnlyFullN && p != nil && held != nil && held.Compare(p.Position) >= 0)
 	}
 	if all.coversPartitions(v, defaultN, isWitness) {
-		return factors[slices.Index(factors, defaultN):]
+		factors = factors[slices.Index(factors, defaultN):]
 	}
-	return factors
+	return all.addSmallN(factors)
 }
 
 // isUndecided reports whether no promotion can have been decided, whatever the unreachable members have accepted.

@@ -35,6 +35,14 @@ func disasterBugs() []plantedBug {
 			edit{repository + "inherit.go", "return e.Err != nil ||", "return e.Err != nil || e.Generation < b.Generation ||"}),
 		plant("a follower continues in an emptied repository", whole, "145",
 			edit{repository + "pass.go", "generation != f.generation", "generation > f.generation"}),
+		plant("a standby waits for the one node that holds keys with n=1", "a gap affects only the records that were not read", "10698",
+			edit{repository + "tail.go", "|| isMinorGap(c.Partial, r.defaultN)", "|| false"}),
+		{
+			name: "in a disaster, two backups get one ID", breaks: "an ID selects its backup",
+			pkg: "./internal/backup/repository", test: "TestConcurrentBackupsGetDifferentIDs", file: repository + "create.go",
+			old: "if len(rivals) == 0 {",
+			new: "if len(rivals) >= 0 {",
+		},
 		{
 			name: "in a disaster, a prune trusts its fast clock", breaks: "a running follower keeps its backup",
 			pkg: "./internal/backup/repository", test: "TestPruneWithFastClockKeepsRunningChain", file: repository + "retention.go",
