@@ -39,7 +39,7 @@ func restorePointBugs() []plantedBug {
 		{
 			name: "lost records with n=1 stop a standby", breaks: "a gap affects only the records that were not read",
 			pkg: repository, test: "TestLostUnreadRecordsAreGap", file: "internal/backup/repository/tail.go",
-			old: "return m.Parts[p].UnreadN != 0 &&",
+			old: "return p.UnreadN != 0 &&",
 			new: "return false &&",
 		},
 		{
