@@ -174,8 +174,8 @@ func TestSnapshotBeyondReplicasHasNoQuorum(t *testing.T) {
 		}
 		s := summaries[0]
 		n.Backups().Release(s.Snapshot)
-		if beyond := len(s.Preceding) > 0; s.NoQuorum != beyond || s.Unsettled != beyond {
-			t.Errorf("after the replicas %v, NoQuorum is %v and Unsettled is %v", s.Preceding, s.NoQuorum, s.Unsettled)
+		if beyond := len(s.Preceding) > 0; s.NoQuorum != beyond || s.Unsettled != beyond || s.NoQuorumN.Has(1) != beyond {
+			t.Errorf("after the replicas %v, NoQuorum is %v for %v, and Unsettled is %v", s.Preceding, s.NoQuorum, s.NoQuorumN.All(), s.Unsettled)
 		}
 	}
 }

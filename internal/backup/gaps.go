@@ -27,7 +27,15 @@ func (l *Summary) Gap() Gap {
 }
 
 // HasWholeGap reports whether any record of the summarized copy may be wrong or missing, and not only the unread ones.
-func (l *Summary) HasWholeGap() bool { return l.Lost || l.NoQuorum || l.Unsettled }
+// A linearizable bucket that is unread must not stop the others:
+//
+//  1. Two of five nodes fail. In some partitions, a linearizable bucket with n=3 has no quorum.
+//  2. Clients keep writing to a bucket with n=5.
+//  3. A follower that rejects those partitions stores none of these writes until a node returns.
+func (l *Summary) HasWholeGap() bool {
+	isConfined := l.NoQuorumN != 0 && l.NoQuorumN&^l.Unread.N == 0
+	return l.Lost || ((l.NoQuorum || l.Unsettled) && !isConfined)
+}
 
 // Gaps lists the incomplete partitions of a backup by reason, in ascending order.
 type Gaps map[Gap][]int

@@ -131,6 +131,7 @@ func (l *Summary) SetPartial(kept Kept, base *Manifest) {
 	l.Partial = Partial{UnreadN: l.Unread.N, HasOwnN: kept.HasOwnN}
 	switch {
 	case l.Gap() == "" || base == nil || kept.IsMixed:
+	case l.Unsettled: // a minority may have added half of an atomic change, so the unread records stand for no time
 	case base.Parts[l.Partition].Gap == "" && !base.MayLackRecords(l.Partition):
 		l.KeptAt = base.Time.UnixMilli()
 	default:

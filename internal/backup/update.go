@@ -7,6 +7,7 @@ import (
 	"io"
 	"slices"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 )
@@ -36,6 +37,8 @@ type Summary struct {
 	// NoQuorum means that the replica could not fetch the partition from a quorum of replicas. The snapshot
 	// may then lack acknowledged writes, even in a linearizable bucket.
 	NoQuorum bool
+	// NoQuorumN, if not zero, confines NoQuorum and Unsettled to the linearizable buckets with these replication factors.
+	NoQuorumN bucket.Factors
 	// Lost means that the partition has lost data on all its replicas. The backup command sets it.
 	Lost bool
 	// Unread identifies the records of which too few replicas were read. A node sets some factors, and the backup command the rest.

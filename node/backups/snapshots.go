@@ -102,12 +102,21 @@ func (b *Service) takeSettledSnapshots(ctx context.Context, partitions []uint16,
 	}
 	out := make([]backup.Summary, len(partitions))
 	for i, p := range partitions {
-		out[i] = *settled[p]
+		out[i] = addQuorumGap(*settled[p])
 	}
 	return out, nil
 }
 
-func isWorthRetrying(s *backup.Summary) bool { return s.Unsettled && !s.NoQuorum && s.Home == "" }
+func isWorthRetrying(s *backup.Summary) bool { return s.Unsettled && s.Home == "" }
+
+// addQuorumGap completes a summary from takeSnapshot. Commands that ignore NoQuorumN must distrust the whole partition.
+func addQuorumGap(s backup.Summary) backup.Summary {
+	if s.NoQuorum = s.NoQuorumN != 0; s.Unsettled {
+		s.NoQuorumN = 0
+	}
+	s.Unsettled = s.Unsettled || s.NoQuorum
+	return s
+}
 
 // findRedirect returns the name of a partition's preferred home, if that is another replica and can serve the backup. This node must
 // have just merged the partition from all nodes except the missed ones, so that it knows of all records with a low n.
@@ -137,7 +146,7 @@ func (b *Service) SetLease(snapshot uint64, lease time.Duration) {
 }
 
 // takeSnapshot brings partitions up to date from their other replicas, and takes a snapshot of the store. It
-// sets Unsettled for the partitions in which the snapshot may hold only part of an atomic change.
+// sets NoQuorumN, and sets Unsettled if the snapshot may hold only part of an atomic change in a bucket that has a quorum.
 func (b *Service) takeSnapshot(ctx context.Context, partitions []uint16, mayRedirect bool) (*storage.Snapshot, []backup.Summary, error) {
 	epochs := make([]uint64, len(partitions))
 	for i, p := range partitions {
@@ -156,17 +165,18 @@ func (b *Service) takeSnapshot(ctx context.Context, partitions []uint16, mayRedi
 	if err != nil {
 		return nil, nil, err
 	}
-	replicaCounts := b.homedReplicaCounts()
+	homed := b.findHomedFactors()
 	for i, p := range partitions {
 		looks[i].Tree = trees[i]
-		if !b.mergedQuorum(p, replicaCounts, looks[i].Unreachable) {
-			looks[i].Unsettled, looks[i].NoQuorum = true, true
+		looks[i].NoQuorumN = b.findFactorsWithoutQuorum(p, homed, looks[i].Unreachable)
+		hasQuorum := looks[i].NoQuorumN == 0
+		if !hasQuorum && looks[i].NoQuorumN == homed {
 			continue
 		}
 		if b.cfg.Replica.HomeEpoch(p) == 0 { // only linearizable writes span several keys, and epoch 0 means that the partition never had one
 			continue
 		}
-		if home := b.findRedirect(p, looks[i].Unreachable); mayRedirect && home != "" {
+		if home := b.findRedirect(p, looks[i].Unreachable); mayRedirect && hasQuorum && home != "" {
 			looks[i].Unsettled, looks[i].Home = true, home
 			continue
 		}
@@ -179,42 +189,48 @@ func (b *Service) takeSnapshot(ctx context.Context, partitions []uint16, mayRedi
 	return after, looks, nil
 }
 
-// homedReplicaCounts returns the current and former replication factors of all linearizable buckets.
-func (b *Service) homedReplicaCounts() []int {
-	var counts bucket.Factors
+// findHomedFactors returns the current and former replication factors of all linearizable buckets.
+func (b *Service) findHomedFactors() (factors bucket.Factors) {
 	for _, e := range b.cfg.Buckets().All() {
 		if e.HasHomes && !e.Deleted {
-			counts |= e.Factors | bucket.FactorsOf(cmp.Or(e.N, b.cfg.DefaultN))
+			factors |= e.Factors | bucket.FactorsOf(cmp.Or(e.N, b.cfg.DefaultN))
 		}
 	}
-	return counts.All()
+	return factors
 }
 
-// mergedQuorum reports whether this node has copied a partition from at least half of its replicas, and so
+// findFactorsWithoutQuorum returns those of the given replication factors for which mergedQuorum is false.
+func (b *Service) findFactorsWithoutQuorum(partition uint16, factors bucket.Factors, missed []string) (without bucket.Factors) {
+	for _, n := range factors.All() {
+		if !b.mergedQuorum(partition, n, missed) {
+			without |= bucket.FactorsOf(n)
+		}
+	}
+	return without
+}
+
+// mergedQuorum reports whether this node has copied a partition from at least half of its first n replicas, and so
 // has every write that a majority stored. missed names the replicas that it failed to copy from. This node
-// counts as a copied replica, unless it is recovering from data loss. The condition must hold for each of the
-// given replication factors, in each active ring layout.
-func (b *Service) mergedQuorum(partition uint16, replicaCounts []int, missed []string) bool {
+// counts as a copied replica, unless it is recovering from data loss. The condition must hold in each active ring layout.
+func (b *Service) mergedQuorum(partition uint16, n int, missed []string) bool {
 	view := b.cfg.View()
-	for _, n := range replicaCounts {
-		owners := view.Owners(ring.Partition(partition), n)
-		if !slices.ContainsFunc(owners, func(id kv.NodeID) bool { return !slices.Contains(missed, b.cfg.NodeName(id)) }) {
-			continue // these buckets are unread as a whole, which does not affect the others: see [backup.Unread]
-		}
-		if !slices.Contains(owners, b.cfg.Self) {
-			return false // a merge copies only the records that this node is a replica of
-		}
-		if len(missed) == 0 {
-			continue
-		}
-		inSync := b.cfg.Tracker.InSync(partition, owners)
-		for _, replicas := range view.OwnersByLayout(ring.Partition(partition), n) {
-			lacking := slices.DeleteFunc(slices.Clone(replicas), func(id kv.NodeID) bool {
-				return id == b.cfg.Self && inSync || id != b.cfg.Self && !slices.Contains(missed, b.cfg.NodeName(id))
-			})
-			if 2*len(lacking) > len(replicas) {
-				return false
-			}
+	owners := view.Owners(ring.Partition(partition), n)
+	if !slices.ContainsFunc(owners, func(id kv.NodeID) bool { return !slices.Contains(missed, b.cfg.NodeName(id)) }) {
+		return true // these buckets are unread as a whole, which does not affect the others: see [backup.Unread]
+	}
+	if !slices.Contains(owners, b.cfg.Self) {
+		return false // a merge copies only the records that this node is a replica of
+	}
+	if len(missed) == 0 {
+		return true
+	}
+	inSync := b.cfg.Tracker.InSync(partition, owners)
+	for _, replicas := range view.OwnersByLayout(ring.Partition(partition), n) {
+		lacking := slices.DeleteFunc(slices.Clone(replicas), func(id kv.NodeID) bool {
+			return id == b.cfg.Self && inSync || id != b.cfg.Self && !slices.Contains(missed, b.cfg.NodeName(id))
+		})
+		if 2*len(lacking) > len(replicas) {
+			return false
 		}
 	}
 	return true

@@ -13,6 +13,24 @@ func restorePointBugs() []plantedBug {
 			new: "d.summary.Unread.HasAnyBucket()",
 		},
 		{
+			name: "a lost index that is not needed stops its partitions", breaks: "a gap affects only the records that were not read",
+			pkg: repository, test: "TestUnusedLostIndexStopsNoPartition", file: "internal/backup/repository/inventory.go",
+			old: "err != nil && !IsLost(err)",
+			new: "err != nil",
+		},
+		{
+			name: "a restore point takes a bucket's first records from a minority", breaks: "a backup shows each group as it was at one moment",
+			pkg: repository, test: "TestBucketWithoutQuorumStopsNoOther", file: "internal/backup/repository/unread.go",
+			old: "if l.Unsettled {",
+			new: "if false {",
+		},
+		{
+			name: "a backup without a quorum stands for an earlier time", breaks: "a backup shows each group as it was at one moment",
+			pkg: repository, test: "TestBucketWithoutQuorumStopsNoOther", file: "internal/backup/unread.go",
+			old: "case l.Unsettled:",
+			new: "case false:",
+		},
+		{
 			name: "a restore point drops unread records", breaks: kept,
 			pkg: repository, test: "TestFollowKeepsUnreadRecords", file: "internal/backup/repository/inventory.go",
 			old: " && !u.unread.HasRecord(key, old.n) {",

@@ -107,7 +107,9 @@ func assessPartition(l *backup.Summary, owners []string, factors backup.BucketFa
 		}
 	}
 	// The nodes declare a loss only a moment after all replicas are back. Until then, emptied disks must not pass for data.
-	l.NoQuorum = l.NoQuorum || !mayBeIntact
+	if !mayBeIntact {
+		l.NoQuorum, l.NoQuorumN = true, 0
+	}
 }
 
 // reportBackup tells the nodes about a finished backup or restore point, and reports whether any has recorded it.

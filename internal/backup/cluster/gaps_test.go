@@ -48,3 +48,27 @@ func TestAssessPartition(t *testing.T) {
 		}
 	}
 }
+
+func TestAssessPartitionWithoutQuorum(t *testing.T) {
+	intact, three := schema.CopyState{Intact: schema.PartitionSet{1}}, bucket.FactorsOf(3)
+	for name, c := range map[string]struct {
+		down      string
+		noQuorumN bucket.Factors
+		copies    schema.CopyState
+		isWhole   bool
+	}{
+		"the bucket is unread":          {"b c", three, intact, false},
+		"the node names no factors":     {"b c", 0, intact, true},
+		"the node is recovering":        {"b", three, intact, true},
+		"the only intact copy is down":  {"b c", three, schema.CopyState{}, true},
+		"only one of two is unread too": {"b c", three | bucket.FactorsOf(5), intact, true},
+	} {
+		l := backup.Summary{Unreachable: strings.Fields(c.down), NoQuorum: true, Unsettled: true, NoQuorumN: c.noQuorumN}
+		report := &schema.RepairState{Copies: &c.copies}
+		reports := map[string]*schema.RepairState{"a": report, "c": report, "d": report, "e": report}
+		assessPartition(&l, strings.Fields("a b c d e"), backup.BucketFactors{Default: bucket.FactorsOf(5)}, reports)
+		if l.HasWholeGap() != c.isWhole || l.Gap() != backup.GapUnread {
+			t.Errorf("%s: the gap is %q, and affects the whole partition: %t", name, l.Gap(), l.HasWholeGap())
+		}
+	}
+}

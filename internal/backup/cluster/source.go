@@ -275,6 +275,9 @@ func (s *Client) queryOwner(ctx context.Context, o Member, batch []backup.Want, 
 		for _, n := range p.UnreadN {
 			out[i].Unread.N |= bucket.FactorsOf(n)
 		}
+		for _, n := range p.NoQuorumN {
+			out[i].NoQuorumN |= bucket.FactorsOf(n)
+		}
 	}
 	for _, p := range got.Partitions {
 		s.setHome(p.Partition, p.Home)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
@@ -35,6 +36,8 @@ type cluster struct {
 	fail    error // the error that Read returns after c.allowed records
 	allowed int
 	unread  backup.Unread
+	// noQuorumN holds the factors of the linearizable buckets that have no quorum.
+	noQuorumN bucket.Factors
 
 	restoring *backup.Manifest // the backup that is being restored
 
@@ -71,7 +74,8 @@ func (c *cluster) Summarize(_ context.Context, partitions []int) ([]backup.Summa
 	defer c.mu.Unlock()
 	out := make([]backup.Summary, len(partitions))
 	for i := range out {
-		out[i] = backup.Summary{Partition: partitions[i], Reap: c.reap, Unread: c.unread}
+		out[i] = backup.Summary{Partition: partitions[i], Reap: c.reap, Unread: c.unread, NoQuorumN: c.noQuorumN}
+		out[i].NoQuorum, out[i].Unsettled = c.noQuorumN != 0, c.noQuorumN != 0
 	}
 	for key, r := range c.records {
 		if i := slices.Index(partitions, c.space.Partition(key)); i >= 0 {

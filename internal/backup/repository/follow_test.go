@@ -136,7 +136,7 @@ func (f *followed) TrySnapshot(ctx context.Context, partitions []int) ([]backup.
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for i, p := range partitions {
-		summaries[i].Unsettled = slices.Contains(f.unsettled, p)
+		summaries[i].Unsettled = summaries[i].Unsettled || slices.Contains(f.unsettled, p)
 	}
 	return summaries, release, err
 }

@@ -228,15 +228,21 @@ func (h History) CheckPoint(p Point, at time.Time) error {
 	return nil
 }
 
-// checkLaterSegments returns an error if a segment has a later time than p, but no backup leads to it.
+// checkLaterSegments returns an error if a segment ranks above p, but no backup leads to it. The times alone would hide a loss:
+//
+//  1. Most replicas of a partition fail, so the follower's points keep the time of the failure.
+//  2. The nightly job stores an incomplete backup, which has a later time.
+//  3. The chain loses a file. The backup is now the latest point, and nothing reports that all further points are useless.
 func (h History) checkLaterSegments(p Point, at time.Time) error {
 	points, _ := h.listCandidates(at)
 	for _, segments := range h.chains {
 		n := countEnded(segments, at)
-		if n == 0 || p.last.Compare(segments[n-1].locateEnd()) >= 0 {
+		if n == 0 {
 			continue
 		}
-		if !slices.ContainsFunc(points, func(o Point) bool { return segments[n-1].locateEnd().LeadsTo(o.last.Position) }) {
+		end := contender{Position: segments[n-1].locateEnd(), stored: segments[n-1].stored}
+		isBetter := end.Compare(p.last.Position) > 0 || end.outranks(p.last)
+		if isBetter && !slices.ContainsFunc(points, func(o Point) bool { return end.LeadsTo(o.last.Position) }) {
 			return fmt.Errorf("%w: a segment or backup that precedes %s is missing", backup.ErrDamaged, segments[n-1].File)
 		}
 	}

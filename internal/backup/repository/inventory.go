@@ -118,7 +118,8 @@ func (l *inventoryLoader) readChain(ctx context.Context, chain string) error {
 			n, _ := e.Replication()
 			l.addRecord(e.Key, e.Digest, func() int { return n })
 		})
-		if err != nil {
+		// As in a fold, a lost index is harmless if the segments have replaced all its records. Otherwise applyRule fails.
+		if err != nil && !IsLost(err) {
 			return err
 		}
 	}

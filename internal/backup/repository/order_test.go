@@ -177,6 +177,24 @@ func TestBackupHidesNoPointWithLaggingPartition(t *testing.T) {
 	})
 }
 
+func TestBackupHidesNoBrokenChain(t *testing.T) {
+	for _, dir := range []string{"backups/", "segments/"} {
+		runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
+			f.withLock(func() { f.unsettled = []int{1} })
+			f.awaitPoint()
+			lost, o := f.listFiles(dir)[0], f.creation()
+			o.Time = time.Now()
+			_, err := f.repo.Create(t.Context(), gappedCluster{f.cluster}, o)
+			f.mustSucceed(err)
+			f.awaitPoint()
+			f.mustSucceed(f.repo.Remove(t.Context(), lost.Name))
+			if _, err := f.restoreTo(repository.EndOfTime); !repository.IsLost(err) {
+				t.Errorf("the loss of %s is not reported: %v", lost.Name, err)
+			}
+		})
+	}
+}
+
 func TestLatestAcceptsLongBackup(t *testing.T) {
 	runFollowed(t, 5*time.Second, func(_ *testing.T, f *followed) {
 		f.mustSucceed(f.stop())

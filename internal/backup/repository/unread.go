@@ -61,6 +61,9 @@ func (f *follower) mayHaveUnread(l *backup.Summary) bool {
 	if l.Unread.N == 0 {
 		return false
 	}
+	if l.Unsettled { // even the first records of an unread bucket must wait, because they may be half of an atomic change
+		return true
+	}
 	c := &f.contents[l.Partition]
 	if c.hasUnknown || c.factors&l.Unread.N != 0 {
 		return true
@@ -125,7 +128,7 @@ func (d *delta) describeKept() backup.Kept {
 }
 
 // isPartial reports whether the delta may lack writes that were acknowledged before its snapshot.
-func (d *delta) isPartial() bool { return d.describeKept().Any || d.summary.Unread.HasAnyBucket() }
+func (d *delta) isPartial() bool { return d.describeKept().Any || d.summary.Gap() != "" }
 
 // explainUnread returns the warning for a partial delta, and otherwise nil.
 func (d *delta) explainUnread() error {

@@ -178,6 +178,44 @@ func TestFollowIgnoresMinority(t *testing.T) {
 	})
 }
 
+// The only record of a linearizable bucket comes from a minority of its replicas, so it may be half of a transaction.
+func TestBucketWithoutQuorumStopsNoOther(t *testing.T) {
+	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
+		buckets, half := []json.RawMessage{[]byte(`{"bucket":"jobs","n":5}`)}, kv.Key{Bucket: "jobs", Name: "half"}
+		f.withLock(func() { f.catalog = backup.Catalog{Buckets: buckets, Settings: map[string]string{"default-n": "3"}} })
+		f.awaitPoint()
+		f.withLock(func() {
+			f.failReplicas(5, buckets)
+			f.noQuorumN, f.touched = f.unread.N, nil
+			f.putWithN(half, 5, "first")
+		})
+		f.writeKeys(50, 150, "second")
+		want := f.awaitPoint()
+		delete(want.data.records, half)
+		f.checkMoments(want)
+
+		m := f.createNow(func(o *repository.CreateOptions) { o.SetCatalog(f.catalog) })
+		p, factors := f.space.Partition(half), m.ParseFactors()
+		if !m.HasGap(p, "jobs", factors) || m.HasGap(p, "b", factors) || m.Parts[p].KeptAt != 0 {
+			t.Errorf("a backup describes the partition as %+v", m.Parts[p])
+		}
+	})
+}
+
+// The chain is intact, because its segments have replaced every record of the lost index.
+func TestUnusedLostIndexStopsNoPartition(t *testing.T) {
+	runFollowed(t, 5*time.Second, func(_ *testing.T, f *followed) {
+		f.writeKeys(0, 100, "second")
+		f.withLock(func() { f.touched = nil; f.putWithN(cacheKey(1), 1, "kept") })
+		f.awaitPoint()
+		f.mustSucceed(f.repo.Remove(f.t.Context(), f.listFiles("index/")[0].Name))
+		var hidden map[kv.Key]kv.Record
+		f.withLock(func() { hidden = f.failReplicas(1, smallBucket) })
+		f.writeKeys(0, 100, "third")
+		f.checkLatest(hidden)
+	})
+}
+
 func TestChainKeepsGapOfItsBackup(t *testing.T) {
 	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 		_ = f.stop()

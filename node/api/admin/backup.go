@@ -214,6 +214,7 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 			Partition: l.Partition, Reap: l.Reap, Tree: bytes.Clone(tree),
 			Unreachable: l.Unreachable, EarlierOwners: append([]string{}, l.Preceding...),
 			Snapshot: l.Snapshot, Unsettled: l.Unsettled, NoQuorum: l.NoQuorum, Home: l.Home, UnreadN: l.Unread.N.All(),
+			NoQuorumN: l.NoQuorumN.All(),
 		})
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)

@@ -39,6 +39,8 @@ type PartitionTree struct {
 	Snapshot  uint64 `json:"snapshot,omitempty,string"`
 	Unsettled bool   `json:"unsettled,omitempty"`
 	NoQuorum  bool   `json:"no_quorum,omitempty"`
+	// NoQuorumN, if present, confines both warnings to the linearizable buckets with these replication factors.
+	NoQuorumN []int `json:"no_quorum_n,omitempty"`
 	// Home names the replica from which to request the snapshot instead. It is set only if the request has redirect=true.
 	Home string `json:"home,omitempty"`
 }
