@@ -28,6 +28,9 @@ const (
 	byteLoad = 16
 )
 
+// MaxPageWrites limits the writes of a [Page], whose keys are read in one batch.
+const MaxPageWrites = 1024
+
 // MaxWidePages is how many pages a node writes at full concurrency. Further pages give every key [MaxLoad], so that many
 // concurrent requests do not fill the queues between the nodes.
 const MaxWidePages = 4
@@ -58,10 +61,22 @@ func EstimateListedLoad(k *coordinator.ListedKey) int {
 	return EstimateLoad(k.Values, k.Size)
 }
 
-// Page is the work of one request of an import, copy or drop.
+// EstimateLoad returns the load of the step's new data. A page inspects only one key for each write, so a step with more keys counts
+// as large.
+func (s Step) EstimateLoad() int {
+	if len(s.Changes)+len(s.Reserve) > 1 || s.Journal != 0 {
+		return MaxLoad
+	}
+	to, bytes := s.Changes[0].To, 0
+	for _, op := range slices.Concat(to.Values, to.Items) {
+		bytes += len(op.Item.Name) + len(op.Value)
+	}
+	return EstimateLoad(len(to.Values)+len(to.Items), bytes)
+}
+
+// Page is the work of one request of an import, copy, drop, rewind or restore of deleted data.
 type Page struct {
-	Bucket string
-	Writes []Write // at most 1024, each for a different key
+	Writes []Write // at most [MaxPageWrites]
 	// Sweep chooses the replicas. If it is nil, the writes use the bucket's quorums.
 	Sweep *coordinator.Sweep
 	// Retries repeats a write after a timeout, a missed quorum or overload.
@@ -72,7 +87,7 @@ type Page struct {
 
 // Write is the work on one key of a [Page], with its result.
 type Write struct {
-	Name  string
+	Key   kv.Key
 	Apply func(ctx context.Context, t Target) (changed bool, err error)
 	Load  int // of the new data
 	// OldLoad is that of the data that the key has now. If it is 0, the page estimates it.
@@ -120,7 +135,7 @@ func (w Writer) WritePage(ctx context.Context, p Page) {
 		_ = room.Acquire(context.WithoutCancel(ctx), load) // this cannot fail, and the running writes end with ctx
 		running.Go(func() {
 			defer room.Release(load)
-			p.applyWrite(ctx, write, Target{Key: kv.Key{Bucket: p.Bucket, Name: write.Name}, old: old[i]})
+			p.applyWrite(ctx, write, Target{Key: write.Key, old: old[i]})
 		})
 	}
 	running.Wait()
@@ -131,7 +146,7 @@ func (w Writer) WritePage(ctx context.Context, p Page) {
 func (w Writer) limitGroups(p *Page, old []oldKey) {
 	groups := map[kv.Key][]int{}
 	for i := range p.Writes {
-		for _, key := range []kv.Key{{Bucket: p.Bucket, Name: p.Writes[i].Name}, p.Writes[i].Source} {
+		for _, key := range []kv.Key{p.Writes[i].Key, p.Writes[i].Source} {
 			if b, _ := w.Store.BucketOf(key); b.HasHomes { // the write reports an unusable bucket
 				groups[key.Log()] = append(groups[key.Log()], i)
 			}
@@ -149,18 +164,16 @@ func (w Writer) limitGroups(p *Page, old []oldKey) {
 
 // inspectKeys reads the keys of a page in one batch, and fills in old. It skips those whose read fails.
 func (w Writer) inspectKeys(ctx context.Context, p *Page, old []oldKey) {
-	b, err := w.Store.BucketOf(kv.Key{Bucket: p.Bucket})
-	if err != nil {
-		return
-	}
-	o := p.Sweep.ChooseOptions(coordinator.Options{R: coordinator.Quorum})
-	if b.HasHomes { // the home reads the key again, so an estimate is enough
-		o.R = coordinator.One
-	}
 	reads, records := make([]*coordinator.Request, len(p.Writes)), make([]kv.Record, len(p.Writes))
+	hasHomes := make([]bool, len(p.Writes))
 	for i := range p.Writes {
+		o := p.Sweep.ChooseOptions(coordinator.Options{R: coordinator.Quorum})
+		b, _ := w.Store.BucketOf(p.Writes[i].Key) // the read of an unusable bucket fails
+		if hasHomes[i] = b.HasHomes; b.HasHomes { // the home reads the key again, so an estimate is enough
+			o.R = coordinator.One
+		}
 		reads[i] = &coordinator.Request{Query: coordinator.Query{
-			Options: o, Key: kv.Key{Bucket: p.Bucket, Name: p.Writes[i].Name}, NoValues: true, Counts: message.ItemKinds,
+			Options: o, Key: p.Writes[i].Key, NoValues: true, Counts: message.ItemKinds,
 			Inspect: func(own kv.Record) { records[i].Live = slices.Clone(own.Live) },
 		}}
 	}
@@ -170,8 +183,8 @@ func (w Writer) inspectKeys(ctx context.Context, p *Page, old []oldKey) {
 		if r.Err != nil || !hasExactCounts(&r.QueryResult) {
 			continue
 		}
-		old[i] = describeKey(&r.QueryResult, records[i], p.ReadsItemValues || b.HasHomes)
-		if old[i].load = cmp.Or(p.Writes[i].OldLoad, old[i].load); !b.HasHomes {
+		old[i] = describeKey(&r.QueryResult, records[i], p.ReadsItemValues || hasHomes[i])
+		if old[i].load = cmp.Or(p.Writes[i].OldLoad, old[i].load); !hasHomes[i] {
 			old[i].readAt = began
 		}
 	}

@@ -39,9 +39,9 @@ func (s uniformStore) Batch(_ context.Context, all []*coordinator.Request) {
 }
 
 func newPage(name string, load int, apply func(context.Context, Target) (bool, error)) Page {
-	p := Page{Bucket: name}
+	var p Page
 	for i := range 500 {
-		p.Writes = append(p.Writes, Write{Name: strconv.Itoa(i), Load: load, Apply: apply})
+		p.Writes = append(p.Writes, Write{Key: kv.Key{Bucket: name, Name: strconv.Itoa(i)}, Load: load, Apply: apply})
 	}
 	return p
 }
@@ -104,7 +104,7 @@ func TestPageForgetsKinds(t *testing.T) {
 		}
 		for _, w := range p.Writes {
 			if w.Err != nil {
-				t.Errorf("key %s: %v", w.Name, w.Err)
+				t.Errorf("key %s: %v", w.Key.Name, w.Err)
 			}
 		}
 	})

@@ -8,8 +8,6 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/backup"
@@ -29,7 +27,6 @@ import (
 // writes never replace existing data: each one either has no causal context or requires the key to be absent.
 
 const (
-	undeleteWorkers = 16 // number of keys that one request restores concurrently
 	// undeleteItems and undeleteBytes limit the number and total size of the collection items in one write,
 	// because other writes wait while a replica stores them atomically.
 	undeleteItems = 250
@@ -162,8 +159,7 @@ func policyOf(buckets bucket.Table, name string) bucket.Policy {
 // updates the entry with the outcome. If one record of a key's batch fails, the whole batch fails, so that
 // the sender repeats it. A dry run makes the same reads and skips the writes.
 func (b *Service) undeleteRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, dryRun bool) {
-	var workers errgroup.Group
-	workers.SetLimit(undeleteWorkers)
+	var writes []wholekey.Write
 	for from := 0; from < len(records); {
 		to := from + 1
 		for to < len(records) && records[to].Batch != nil && records[to].Batch == records[from].Batch {
@@ -173,17 +169,16 @@ func (b *Service) undeleteRecords(ctx context.Context, records []admin.BackupRec
 			coordinator: b.cfg.Coordinator, keys: b.cfg.Keys, buckets: b.cfg.Buckets, clock: b.cfg.Clock,
 			key: records[from].Key.Own(), records: records[from:to], fates: fates[from:to], dryRun: dryRun,
 		}
-		workers.Go(func() error {
-			if err := u.run(ctx); err != nil {
-				for i := range u.fates {
-					u.fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
-				}
-			}
-			return nil
-		})
+		if i := slices.IndexFunc(u.fates, func(f admin.RestoreOutcome) bool { return f.Status == admin.RestoreFailed }); i >= 0 {
+			u.failBatch(u.fates[i].Err)
+		} else if slices.ContainsFunc(u.fates, func(f admin.RestoreOutcome) bool { return f.Status == admin.RestoreDeleted }) {
+			writes = append(writes, u.planWrite())
+		}
 		from = to
 	}
-	_ = workers.Wait() // always nil: the workers store each error with its record's result
+	for page := range slices.Chunk(writes, wholekey.MaxPageWrites) {
+		b.cfg.Keys.WritePage(ctx, wholekey.Page{Writes: page})
+	}
 }
 
 // keyUndelete restores one batch of deleted records that all belong to the same key.
@@ -206,13 +201,33 @@ type keyUndelete struct {
 var errChainWithoutBatch = errors.New("this starling command is too old to restore a deleted list or stream: " +
 	"use the same release as the nodes")
 
-func (u *keyUndelete) run(ctx context.Context) (err error) {
-	if i := slices.IndexFunc(u.fates, func(f admin.RestoreOutcome) bool { return f.Status == admin.RestoreFailed }); i >= 0 {
-		return u.fates[i].Err
+// planWrite returns the batch's part of a page. It records its result in u.fates.
+func (u *keyUndelete) planWrite() wholekey.Write {
+	bytes := 0
+	for _, r := range u.records {
+		for _, v := range r.Record.Live {
+			bytes += len(r.Key.Item) + max(int(v.Value.Length), len(v.Value.Inline))
+		}
 	}
-	if !slices.ContainsFunc(u.fates, func(f admin.RestoreOutcome) bool { return f.Status == admin.RestoreDeleted }) {
-		return nil
+	return wholekey.Write{
+		Key: u.key, Load: wholekey.EstimateLoad(len(u.records), bytes),
+		Apply: func(ctx context.Context, _ wholekey.Target) (bool, error) {
+			err := u.run(ctx)
+			if err != nil {
+				u.failBatch(err)
+			}
+			return true, err
+		},
 	}
+}
+
+func (u *keyUndelete) failBatch(err error) {
+	for i := range u.fates {
+		u.fates[i] = admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
+	}
+}
+
+func (u *keyUndelete) run(ctx context.Context) error {
 	// The backup command of release 0.3 does not group the records of a key, and so sends no Batch.
 	if u.batch = u.records[0].Batch; u.batch == nil {
 		if backup.IsListOrStream(u.records[0].Key) {

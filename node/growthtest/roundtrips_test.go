@@ -80,16 +80,11 @@ var bulkCommands = []bulkCommand{
 	{name: "decommission", onNodes: true, run: (*bulkRun).decommission},
 }
 
-// exceptions lists the commands that work on a fixed number of keys at a time, with the keys per round trip that they must still
-// reach. docs/complexity.md describes them.
+// exceptions lists the commands that write to a single key group, with the keys per round trip that they must still reach. A group
+// takes only as many writes at a time as it can remember replies for.
 var exceptions = map[string]int{
-	"values: rewind": 5, "hashes: rewind": 5, "linearizable: rewind": 10,
-
-	"values: restore --deleted": 5, "hashes: restore --deleted": 4, "linearizable: restore --deleted": 8, "standalone: restore --deleted": 3,
-
-	// A key group takes only as many writes at a time as it can remember replies for.
 	"standalone: import": 10, "standalone: import again": 10, "standalone: drop": 10,
-	"standalone: copy": 7, "standalone: copy again": 7, "standalone: copy --missing": 7,
+	"standalone: copy": 7, "standalone: copy again": 7, "standalone: copy --missing": 7, "standalone: restore --deleted": 6,
 }
 
 // TestRoundTrips checks that the serial round trips of each command grow with the pages, and not with the keys. Only a round trip

@@ -216,14 +216,15 @@ func findOldLoad(k *coordinator.ListedKey) int {
 }
 
 // planCopy returns the write that makes a key of the target equal to that of the source.
-func (s *Service) planCopy(k *keyToCopy, p *copyParams) wholekey.Write {
+func (s *Service) planCopy(k *keyToCopy, p *copyParams, to string) wholekey.Write {
 	from, load := wholekey.Source{Bucket: p.from, ListedKey: k.ListedKey}, wholekey.EstimateListedLoad(&k.ListedKey)
 	if k.onlyInTarget { // the source is read all the same, in case a client has just created the key
 		from.ListedKey, load = coordinator.ListedKey{Name: k.Name}, 0
 	}
-	w := wholekey.Write{Name: k.Name, Load: load, OldLoad: k.oldLoad, Apply: func(ctx context.Context, t wholekey.Target) (bool, error) {
-		return s.Copy(ctx, from, t, p.missing)
-	}}
+	w := wholekey.Write{
+		Key: kv.Key{Bucket: to, Name: k.Name}, Load: load, OldLoad: k.oldLoad,
+		Apply: func(ctx context.Context, t wholekey.Target) (bool, error) { return s.Copy(ctx, from, t, p.missing) },
+	}
 	if !from.IsPlain() {
 		w.Source = from.Key()
 	}
@@ -244,13 +245,13 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 	out.Same -= len(keys)
 	writes := make([]wholekey.Write, len(keys))
 	for i := range keys {
-		writes[i] = s.planCopy(&keys[i], &p)
+		writes[i] = s.planCopy(&keys[i], &p, to)
 	}
-	s.Keys.WritePage(ctx, wholekey.Page{Bucket: to, Writes: writes, Sweep: p.sweep, Retries: true, ReadsItemValues: true})
+	s.Keys.WritePage(ctx, wholekey.Page{Writes: writes, Sweep: p.sweep, Retries: true, ReadsItemValues: true})
 	for i, w := range writes {
 		switch {
 		case w.Err != nil:
-			out.Failed = append(out.Failed, newFailedKey(w.Name, w.Err))
+			out.Failed = append(out.Failed, newFailedKey(w.Key.Name, w.Err))
 		case !w.Changed:
 			out.Same++
 		case keys[i].onlyInTarget:

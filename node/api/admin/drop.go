@@ -8,6 +8,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/base/jsontext"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -80,9 +81,9 @@ func (s *Service) dropKeys(x *httpd.Exchange) error {
 func (s *Service) dropPage(ctx context.Context, l coordinator.List, keys []coordinator.ListedKey, out *schema.DropResult) {
 	writes := make([]wholekey.Write, len(keys))
 	for i, k := range keys {
-		writes[i] = wholekey.Write{Name: k.Name, Apply: s.Delete, OldLoad: findOldLoad(&k)}
+		writes[i] = wholekey.Write{Key: kv.Key{Bucket: l.Bucket, Name: k.Name}, Apply: s.Delete, OldLoad: findOldLoad(&k)}
 	}
-	s.Keys.WritePage(ctx, wholekey.Page{Bucket: l.Bucket, Writes: writes, Sweep: l.Sweep, Retries: true})
+	s.Keys.WritePage(ctx, wholekey.Page{Writes: writes, Sweep: l.Sweep, Retries: true})
 	after, rewound := l.After, false
 	for i, w := range writes {
 		switch {
@@ -93,8 +94,8 @@ func (s *Service) dropPage(ctx context.Context, l coordinator.List, keys []coord
 		case w.IsLate && (i > 0 || w.Changed):
 			rewound, out.More, out.Next = true, true, jsontext.Text(after)
 		default:
-			out.Failed = append(out.Failed, newFailedKey(w.Name, w.Err))
+			out.Failed = append(out.Failed, newFailedKey(w.Key.Name, w.Err))
 		}
-		after = w.Name
+		after = w.Key.Name
 	}
 }

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/valyala/fasthttp"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/base/deadline"
@@ -22,9 +21,8 @@ import (
 )
 
 const (
-	rewindConcurrency = 32
-	rewindAttempts    = 5
-	rewindRetryDelay  = 250 * time.Millisecond
+	rewindAttempts   = 5
+	rewindRetryDelay = 250 * time.Millisecond
 )
 
 type rewindParams struct {
@@ -75,15 +73,15 @@ func (s *Service) rewindKeys(x *httpd.Exchange) error {
 		s.Keys.Store.StopJournal(p.stopJournal)
 	}
 	out := schema.RewindResult{Atomic: true, Now: s.Keys.Now(), Steps: make([]schema.RewindStep, len(steps))}
-	var all errgroup.Group
-	all.SetLimit(rewindConcurrency)
+	page := wholekey.Page{Writes: make([]wholekey.Write, len(steps)), ReadsItemValues: true}
 	for i, step := range steps {
-		all.Go(func() error {
+		page.Writes[i] = wholekey.Write{Key: step.Changes[0].Key, Load: step.EstimateLoad()}
+		page.Writes[i].Apply = func(ctx context.Context, _ wholekey.Target) (bool, error) {
 			out.Steps[i] = s.applyStep(ctx, step, p.writersStopped)
-			return nil
-		})
+			return true, nil
+		}
 	}
-	_ = all.Wait() // the goroutines report their errors in out
+	s.Keys.WritePage(ctx, page)
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }

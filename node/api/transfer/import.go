@@ -179,10 +179,10 @@ func (im *importer) checkSiblings(values []exportfile.Value) error {
 
 // importKeys writes the lines of all keys, and returns the error of the earliest line that has failed.
 func (im *importer) importKeys(ctx context.Context, byKey map[jsontext.Text][]numberedLine) error {
-	page := wholekey.Page{Bucket: im.name}
+	var page wholekey.Page
 	for _, lines := range slices.SortedFunc(maps.Values(byKey), func(a, b []numberedLine) int { return a[0].number - b[0].number }) {
 		page.Writes = append(page.Writes, wholekey.Write{
-			Name: string(lines[0].Key), Load: estimateLoad(lines),
+			Key: kv.Key{Bucket: im.name, Name: string(lines[0].Key)}, Load: estimateLoad(lines),
 			Apply: func(ctx context.Context, t wholekey.Target) (bool, error) { return true, im.importKey(ctx, t, lines) },
 		})
 	}
