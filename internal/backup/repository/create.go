@@ -10,6 +10,7 @@ import (
 	"maps"
 	"path"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -549,9 +550,6 @@ func (b *creation) commit(ctx context.Context) (*backup.Manifest, error) {
 	if err != nil {
 		return nil, err
 	}
-	if b.parentID != "" && !slices.ContainsFunc(all, func(f File) bool { return idOf(f.Name) == b.parentID }) {
-		return nil, errors.Join(errPruned, b.removeCheckpoint(ctx))
-	}
 	b.Ended = cmp.Or(b.Ended, slices.MaxFunc([]time.Time{b.Time, b.Now().UTC()}, time.Time.Compare))
 	if b.foundLoss.Load() && b.fold == nil { // a follower may still build on the lost file
 		b.Generation++
@@ -592,7 +590,7 @@ func (b *creation) storeManifest(ctx context.Context, listed []File) error {
 			return err
 		}
 		if b.fold != nil && b.Chain == nil { // a temporary fold is never listed
-			return b.Put(ctx, name, sealed)
+			return b.putManifest(ctx, name, sealed, listed)
 		}
 		own := path.Base(name)
 		claims = append(claims, claimDir+own)
@@ -601,7 +599,7 @@ func (b *creation) storeManifest(ctx context.Context, listed []File) error {
 		}
 		rivals := slices.DeleteFunc(slices.Clone(listed), func(f File) bool { return idOf(f.Name) != b.ID || path.Base(f.Name) == own })
 		if len(rivals) == 0 {
-			return b.Put(ctx, name, sealed)
+			return b.putManifest(ctx, name, sealed, listed)
 		}
 		for _, rival := range rivals { // rivals that have found each other must not all choose the same ID again
 			if path.Base(rival.Name) < own {
@@ -609,6 +607,15 @@ func (b *creation) storeManifest(ctx context.Context, listed []File) error {
 			}
 		}
 	}
+}
+
+// putManifest stores the manifest, unless the latest listing shows that the backup's parent was pruned.
+func (b *creation) putManifest(ctx context.Context, name string, sealed []byte, listed []File) error {
+	isParent := func(f File) bool { return strings.HasPrefix(f.Name, manifestDir) && idOf(f.Name) == b.parentID }
+	if b.parentID != "" && !slices.ContainsFunc(listed, isParent) {
+		return errors.Join(errPruned, b.removeCheckpoint(ctx))
+	}
+	return b.Put(ctx, name, sealed)
 }
 
 // claimID stores a claim, and returns all claims and manifests.
