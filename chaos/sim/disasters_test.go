@@ -59,7 +59,7 @@ func TestDisasters(t *testing.T) {
 // when a change to the simulation makes a seed draw another history.
 func TestDisasterRegressions(t *testing.T) {
 	trials.SkipUnlessSlow(t)
-	for _, seed := range []uint64{1, 4, 9, 15, 19, 31, 44, 50, 79, 145, 354, 10119, 10523, 10698, 11254, 12409, 12970} {
+	for _, seed := range []uint64{1, 4, 9, 15, 19, 28, 31, 44, 50, 79, 145, 354, 10119, 10523, 10698, 11254, 12409, 12970} {
 		t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) { runDisaster(t, seed) })
 	}
 }

@@ -19,7 +19,7 @@ func disasterBugs() []plantedBug {
 		plant("a linearizable bucket without a quorum stops the others", "a gap affects only the records that were not read", "12409",
 			edit{"internal/backup/gaps.go", "isConfined := l.NoQuorumN != 0 &&", "isConfined := false &&"}),
 		plant("an incomplete backup hides a broken chain", newest, "11254", edit{repository + "history.go", " || end.outranks(p.last)", ""}),
-		plant("an incomplete backup hides later points", newest, "31",
+		plant("an incomplete backup hides later points", newest, "28",
 			edit{repository + "order.go", "o.isIncompleteBackup && c.isSegment()", "false && c.isSegment()"}),
 		plant("the commands' clocks date the points", newest, "9",
 			edit{cluster + "clock.go", "if len(offsets) < needed {", "if len(offsets) < needed || true {"},
