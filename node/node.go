@@ -171,6 +171,7 @@ func (n *Node) startServices() error {
 	if n.isStandby() {
 		return n.startStandby()
 	}
+	n.sizes = newUsageService(n) // before any write, which would outdate the saved totals
 	if err := n.connectPeers(); err != nil {
 		return err
 	}
@@ -344,7 +345,7 @@ func (n *Node) startServers() (err error) {
 	n.initAccessGate()
 	n.registerMetrics()
 	n.slowLog.SetThreshold(n.cfg.SlowLogThreshold)
-	n.samples, n.sizes = &history{hasRedis: n.listeners.redis != nil}, newUsageService(n)
+	n.samples = &history{hasRedis: n.listeners.redis != nil}
 	collections := resp.Collections{Sampler: coordinator.Sampler{Coordinator: n.Coordinator()}}
 	n.api, err = api.New(api.Options{
 		KV: collections, BulkKV: collections.Sampler, Watch: watchService{n}, Clock: n.Clock(),

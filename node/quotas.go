@@ -5,12 +5,14 @@ import (
 	"errors"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/usage"
 )
 
@@ -20,7 +22,7 @@ const quotaFailureDelay = 2 * usage.MaxPause
 // trackQuotas keeps measuring the buckets that have a quota, until the node stops. Writes consult only the latest result.
 func (u usageService) trackQuotas(ctx context.Context) {
 	var (
-		sums  usage.QuotaSums
+		saver = sizeSaver{saved: *u.known.Load()}
 		table uint64
 		pause time.Duration
 		last  time.Time // when the last measurement ended
@@ -36,7 +38,8 @@ func (u usageService) trackQuotas(ctx context.Context) {
 		}
 		before := u.QuotaUsage()
 		quotas := usage.ListQuotas(t)
-		err := u.measureQuotas(quotas, &sums) //nolint:contextcheck // a write of metadata always finishes
+		err := u.measureQuotas(quotas) //nolint:contextcheck // a write of metadata always finishes
+		saver.saveChanges(u.Store(), *u.known.Load())
 		if err != nil {
 			u.log.Debug("could not measure the buckets that have a quota; retrying", zap.Error(err))
 			if pause = 0; time.Since(succeeded) > quotaFailureDelay {
@@ -54,26 +57,73 @@ func (u usageService) trackQuotas(ctx context.Context) {
 var errUsageGaps = errors.New("too few members could count their keys")
 
 // measureQuotas updates the sizes by which this node enforces quotas. Data that no member could count is not taken as deleted.
-func (u usageService) measureQuotas(quotas map[string]uint64, sums *usage.QuotaSums) error {
+func (u usageService) measureQuotas(quotas map[string]uint64) error {
 	if len(quotas) == 0 {
+		u.known.Store(new(usage.KnownSizes))
 		return u.SetQuotaUsage(nil)
 	}
-	m, err := u.measureMembers(u.running, true)
+	m, _, err := u.measureMembers(u.running, true)
 	if err != nil {
 		return err
 	}
-	previous := make(map[string]uint64, len(quotas))
-	for name := range quotas {
-		previous[name] = u.QuotaUsage()[name]
-	}
-	sizes, ok := sums.Update(m.layout, m.asked, m.reports, u.countReplicas, previous)
-	if m.isStarting {
-		usage.RestoreUncounted(sizes, previous, m.reports)
-	}
-	if !ok || len(m.reports) < len(m.asked) {
+	known, ok := u.updateKnownSizes(m)
+	if u.known.Store(&known); !ok || len(m.Reports) < len(m.Asked) {
 		err = errUsageGaps
 	}
-	return errors.Join(err, u.SetQuotaUsage(sizes))
+	return errors.Join(err, u.SetQuotaUsage(known.SumBuckets()))
+}
+
+// updateKnownSizes calls [usage.KnownSizes.Update] for the buckets that have a quota.
+func (u usageService) updateKnownSizes(m usage.Measurement) (known usage.KnownSizes, ok bool) {
+	totals := usage.ListQuotas(u.Buckets())
+	for name := range totals {
+		totals[name] = u.QuotaUsage()[name]
+	}
+	return u.known.Load().Update(m, totals)
+}
+
+const (
+	// knownSizesPrefix and a bucket's name form the name of a metadata entry. It is part of the disk format.
+	knownSizesPrefix = "quota-sizes/"
+	// knownSizesRate limits the bytes per second that a node writes to these entries.
+	knownSizesRate = 128 << 10
+)
+
+// loadKnownSizes reads the sizes that the node has saved. They count for the partitions that no running node has measured since.
+func (u usageService) loadKnownSizes() error {
+	known := make(usage.KnownSizes)
+	u.known.Store(&known)
+	return u.Store().ScanMeta(knownSizesPrefix, func(name string, value []byte) error {
+		sizes, err := schema.DecodePartitionSizes(value)
+		if err == nil {
+			known[strings.TrimPrefix(name, knownSizesPrefix)] = sizes
+		}
+		return err
+	})
+}
+
+// sizeSaver writes the known sizes to the store.
+type sizeSaver struct {
+	saved usage.KnownSizes
+	next  time.Time
+}
+
+// saveChanges queues the writes for the buckets that have changed, unless it is too early. They need no sync and may fail, because
+// an older entry is still a size that was once measured.
+func (s *sizeSaver) saveChanges(store *storage.Store, known usage.KnownSizes) {
+	if time.Now().Before(s.next) {
+		return
+	}
+	s.next = time.Now()
+	for _, name := range known.ListChanged(s.saved) {
+		var value []byte
+		if sizes, found := known[name]; found {
+			value = sizes.Encode()
+		}
+		_ = store.SubmitMeta(knownSizesPrefix+name, func([]byte) ([]byte, error) { return value, nil }, false, func(error) {})
+		s.next = s.next.Add(time.Duration(len(value)) * time.Second / knownSizesRate)
+	}
+	s.saved = known
 }
 
 // listQuotas returns the state of each bucket that has a quota, sorted by name.

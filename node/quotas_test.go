@@ -4,12 +4,15 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/resp"
+	"github.com/starling-kv/starling/node/usage"
 )
 
 // setQuota replaces a bucket's properties, which succeeds once the node knows the releases of all members.
@@ -114,6 +117,46 @@ func TestQuotaWithMixedSizes(t *testing.T) {
 	if got := expectStatus(t, n, "PUT /kv/mixed/l v", nil, http.StatusInsufficientStorage); !strings.Contains(got, "294 KiB of 294 KiB") {
 		t.Errorf("the refusal lacks the size: %s", got)
 	}
+}
+
+// The only replica of most data is down, and the other nodes restart. They still enforce and list the bucket's true size.
+func TestQuotaWithUnreachableData(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 3)
+	setQuota(t, nodes[0], "b", `{"quota": 10000, "n": 1, "policy": "lww"}`)
+	layout, paths := nodes[0].Views().Current().Roots()[0], make(map[kv.NodeID]string)
+	for i := 100; len(paths) < len(nodes); i++ {
+		key := kv.Key{Bucket: "b", Name: strconv.Itoa(i)}
+		paths[layout.Owners(layout.Partition(key.Hash()))[0]] = "/kv/b/" + key.Name
+	}
+	awaitSize := func(size int, running ...*Node) {
+		t.Helper()
+		for _, n := range running {
+			scrapeUntil(t, n, fmt.Sprintf("starling_bucket_used_bytes{bucket=\"b\"} %d\n", size))
+			waitFor(t, "the size is saved", func() bool {
+				value, _ := n.Store().GetMeta(knownSizesPrefix + "b")
+				saved, _ := schema.DecodePartitionSizes(value)
+				return usage.KnownSizes{"b": saved}.SumBuckets()["b"] == uint64(size)
+			})
+			got := expectStatus(t, n, "GET /buckets?usage=true", nil, http.StatusOK)
+			if !strings.Contains(got, fmt.Sprintf(`"bytes":%d,`, size)) {
+				t.Errorf("the list lacks the size %d: %s", size, got)
+			}
+		}
+	}
+	expectStatus(t, nodes[2], "PUT "+paths[nodes[2].ID()]+" "+strings.Repeat("x", 7997), nil, http.StatusOK)
+	awaitSize(8000, nodes[:2]...)
+	stopNodes(t, nodes...)
+	nodes[0] = startNode(t, restartConfig(nodes[0]))
+	nodes[1] = startNode(t, restartConfig(nodes[1], nodes[0]))
+	waitFor(t, "a write succeeds", func() bool {
+		res := doRequest(t, http.MethodPut, nodes[0].ClientURL()+paths[nodes[0].ID()], nil, strings.NewReader(strings.Repeat("x", 2997)))
+		return res.status < http.StatusMultipleChoices
+	})
+	awaitSize(11000, nodes[:2]...)
+	awaitQuota(t, nodes[:2], "b", true)
+	expectStatus(t, nodes[0], "DELETE "+paths[nodes[0].ID()], nil, http.StatusOK)
+	awaitSize(8000, nodes[:2]...)
 }
 
 func TestQuotaOfRedisDatabase(t *testing.T) {

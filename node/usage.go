@@ -10,7 +10,10 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
+
+	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
@@ -34,12 +37,17 @@ type usageService struct {
 
 	meter  *usage.Meter
 	totals *totals.Tracker
+	known  *atomic.Pointer[usage.KnownSizes] // the result of the last measurement for quotas
 }
 
 func newUsageService(n *Node) usageService {
 	tracker := totals.NewTracker(n.Store(), func() time.Time { return n.Clock().Now().Time() }, n.Buckets, n.running.Done())
-	n.ObserveCommits(tracker.NoteCommit)
-	return usageService{n, n.newMeter(), tracker}
+	n.ObserveCommits(tracker)
+	u := usageService{n, n.newMeter(), tracker, new(atomic.Pointer[usage.KnownSizes])}
+	if err := errors.Join(tracker.Load(), u.loadKnownSizes()); err != nil {
+		n.log.Warn("could not read the saved sizes of the buckets that have a quota; counting them again", zap.Error(err))
+	}
+	return u
 }
 
 func (n *Node) newMeter() *usage.Meter {
@@ -71,59 +79,52 @@ func (u usageService) MeasureNode(ctx context.Context, q admin.UsageQuery) (sche
 	if slices.Contains(q.Nodes, u.ID()) {
 		assigned = usage.AssignPartitions(layout, q.Nodes, u.ID())
 	}
-	counted, err := u.totals.Measure(ctx, assigned)
-	if err != nil {
-		return schema.NodeUsage{}, err
+	out := schema.NodeUsage{Layout: layout.Hash().String()}
+	if out.Buckets, out.Partitions, err = u.totals.Measure(ctx, assigned); err != nil || assigned == nil {
+		return out, err
 	}
-	// A partial count after a restart would lift the quota of a full bucket. The node therefore declines to take part, so that
-	// other replicas take over.
-	if q.OnlyQuotas && len(q.Nodes) == 0 && counted.IsStarting {
-		return schema.NodeUsage{}, httpd.NotReady("it has just started, and is still counting its keys")
-	}
-	out := schema.NodeUsage{Layout: layout.Hash().String(), Buckets: counted.Buckets}
-	others := counted.Partial // a lower bound never refuses a write wrongly, unlike a sample
-	if !q.OnlyQuotas && assigned != nil {
-		others, err = u.meter.Measure(ctx, u.running.Done(), assigned, slices.Sorted(maps.Keys(counted.Buckets)))
+	out.LastKnown = maps.Clone(*u.known.Load())
+	absent := len(layout.Members()) - len(q.Nodes)
+	maps.DeleteFunc(out.LastKnown, func(name string, _ schema.PartitionSizes) bool { return absent < u.countReplicas(name) })
+	var sampled map[string]schema.Usage
+	if !q.OnlyQuotas {
+		sampled, err = u.meter.Measure(ctx, u.running.Done(), assigned, slices.Sorted(maps.Keys(out.Buckets)))
 	}
 	maps.DeleteFunc(out.Buckets, func(_ string, found schema.Usage) bool { return found == schema.Usage{Exact: true} })
-	maps.Copy(out.Buckets, others)
+	maps.Copy(out.Buckets, sampled)
 	return out, err
 }
 
-// MeasureCluster returns the usage of each bucket, and why some members did not contribute to it.
+// MeasureCluster returns the usage of each bucket, and why some members did not contribute to it. A bucket that has a quota gets
+// the size by which that quota is enforced.
 func (u usageService) MeasureCluster(ctx context.Context) (buckets map[string]schema.Usage, silent map[string]string, err error) {
-	m, err := u.measureMembers(ctx, false)
+	m, silent, err := u.measureMembers(ctx, false)
 	if err != nil {
 		return nil, nil, err
 	}
-	return usage.Sum(m.layout, m.asked, m.reports, u.countReplicas), m.silent, nil
+	buckets = usage.Sum(m)
+	known, _ := u.updateKnownSizes(m)
+	for name, bytes := range known.SumBuckets() {
+		if found, isFound := buckets[name]; isFound || bytes > 0 {
+			found.Bytes = bytes
+			buckets[name] = found
+		}
+	}
+	return buckets, silent, nil
 }
 
-// measurement holds the members' reports.
-type measurement struct {
-	layout  *ring.Layout
-	asked   []kv.NodeID // the members among which the partitions were divided
-	reports map[kv.NodeID]schema.NodeUsage
-	silent  map[string]string
-	// isStarting says that no member has finished its first count, so the reports may be far too low.
-	isStarting bool
-}
-
-func (u usageService) measureMembers(ctx context.Context, onlyQuotas bool) (measurement, error) {
+// measureMembers collects the members' reports. The map silent says why a member has sent none.
+func (u usageService) measureMembers(ctx context.Context, onlyQuotas bool) (m usage.Measurement, silent map[string]string, err error) {
 	layout, err := u.dataLayout()
 	if err != nil {
-		return measurement{}, err
+		return m, nil, err
 	}
 	// First find the members that are able to measure, so that they can take over the partitions of the others.
 	silent, q := make(map[string]string), admin.UsageQuery{OnlyQuotas: onlyQuotas}
 	q.Nodes = slices.Sorted(maps.Keys(u.gatherUsage(ctx, layout, q, statusTimeout, silent)))
-	isStarting := onlyQuotas && len(q.Nodes) == 0
-	if isStarting { // use the counts so far, so that one large bucket does not suspend the quotas of all others
-		clear(silent)
-		q.Nodes = slices.Sorted(maps.Keys(u.gatherUsage(ctx, layout, admin.UsageQuery{}, statusTimeout, silent)))
-	}
-	reports := u.gatherUsage(ctx, layout, q, measureTimeout, silent)
-	return measurement{layout: layout, asked: q.Nodes, reports: reports, silent: silent, isStarting: isStarting}, nil
+	m = usage.Measurement{Layout: layout, Asked: q.Nodes, Replicas: u.countReplicas, Time: time.Now()}
+	m.Reports = u.gatherUsage(ctx, layout, q, measureTimeout, silent)
+	return m, silent, nil
 }
 
 func (u usageService) countReplicas(name string) int {

@@ -253,16 +253,21 @@ func (c *Core) noteCommit(partition uint16, key kv.Key, old, next *kv.Record) {
 		reaper.NoteCommit(partition, key, old, next)
 	}
 	c.noteQuotaDemand(key.Bucket)
-	if observe := c.commitObserver.Load(); observe != nil {
-		(*observe)(partition, key, old, next)
+	if observer := c.commitObserver.Load(); observer != nil {
+		(*observer).NoteCommit(partition, key, old, next)
 	}
 }
 
-// A CommitObserver receives the changes of local records, like [storage.Options.OnCommit].
-type CommitObserver func(partition uint16, key kv.Key, old, next *kv.Record)
+// A CommitObserver follows the changes of local records.
+type CommitObserver interface {
+	// NoteCommit is called like [storage.Options.OnCommit].
+	NoteCommit(partition uint16, key kv.Key, old, next *kv.Record)
+	// Close is called after the last change, while the store is still open.
+	Close()
+}
 
-// ObserveCommits passes all later changes to fn, which replaces any earlier observer.
-func (c *Core) ObserveCommits(fn CommitObserver) { c.commitObserver.Store(&fn) }
+// ObserveCommits passes all later changes to o, which replaces any earlier observer.
+func (c *Core) ObserveCommits(o CommitObserver) { c.commitObserver.Store(&o) }
 
 func (c *Core) openViews() (err error) {
 	if c.opts.FormerID != 0 {
@@ -474,6 +479,9 @@ func (c *Core) Close() error {
 	}
 	if c.smallN != nil && !c.opts.Standby {
 		c.smallN.MarkComplete()
+	}
+	if observer := c.commitObserver.Load(); observer != nil {
+		(*observer).Close()
 	}
 	c.recordCleanClose()
 	return errors.Join(append(errs, c.store.Close())...)

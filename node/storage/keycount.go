@@ -50,6 +50,27 @@ func (s *Snapshot) ScanIndex(bucket, after string, fn func(entry kv.Slot) error)
 	})
 }
 
+// ScanLeafKeys is like [Snapshot.ScanIndex] for the keys of a bucket in one Merkle leaf, in no particular order.
+func (s *Snapshot) ScanLeafKeys(bucket string, partition uint16, leaf uint8, fn func(entry kv.Slot)) error {
+	if s.indexErr != nil {
+		return s.indexErr
+	}
+	visit := func(key, _ []byte) error {
+		if at, err := keys.ParseAddress(key); err == nil && at.Slot.Key.Bucket == bucket {
+			fn(at.Slot)
+		}
+		return nil
+	}
+	from, to := keys.BucketLeafRange(partition, leaf, bucket)
+	if err := s.engine.Scan(from, to, visit); err != nil {
+		return err
+	}
+	counts, _ := keys.LeafRange(partition, leaf)
+	counts[0] = byte(keys.SpaceItems) // the item counts have the same keys as the records, in another space
+	from, to = keys.PrefixRange(counts)
+	return s.engine.Scan(from, to, visit)
+}
+
 // ItemsOf is [Store.ItemsOf] in the snapshot.
 func (s *Snapshot) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
 	if s.indexErr != nil {

@@ -22,56 +22,112 @@ func ListQuotas(t bucket.Table) map[string]uint64 {
 	return quotas
 }
 
-// QuotaSums adds up the nodes' reports for the buckets that have a quota. Unlike [Sum] it never extrapolates, because a few
-// large values in the measured partitions would then make a half-empty bucket refuse writes. Instead, the partitions that no
-// replica has measured keep the size that they had when they dropped out. The zero value is ready to use.
-type QuotaSums struct {
-	ranks   []int             // the result of rankReporters for the previous reports
-	missing map[string]uint64 // by bucket, the bytes in the partitions that those reports left out
+// A Measurement holds the members' reports.
+type Measurement struct {
+	Layout   *ring.Layout
+	Asked    []kv.NodeID // the members among which the partitions were divided
+	Reports  map[kv.NodeID]schema.NodeUsage
+	Replicas func(bucket string) int // returns the replication factor of a bucket
+	Time     time.Time
 }
 
-// Update returns the size of each bucket in previous, which holds the results of the last call, or 0 for a new quota. The other
-// arguments are those of [Sum]. ok is false if no partition of some bucket was measured.
-func (q *QuotaSums) Update(
-	l *ring.Layout, asked []kv.NodeID, reports map[kv.NodeID]schema.NodeUsage, replicas func(bucket string) int, previous map[string]uint64,
-) (sizes map[string]uint64, ok bool) {
-	// A node with another layout has measured other partitions, some of which would count twice.
-	reports = maps.Clone(reports)
-	maps.DeleteFunc(reports, func(_ kv.NodeID, r schema.NodeUsage) bool { return r.Layout != l.Hash().String() })
-	ranks, missing := rankReporters(l, asked, reports), make(map[string]uint64)
-	isSameGap := slices.Equal(ranks, q.ranks)
-	sizes, ok = make(map[string]uint64, len(previous)), true
-	for name, before := range previous {
-		var found uint64
-		for _, r := range reports {
-			found += r.Buckets[name].Bytes
+// KnownSizes holds, for each bucket that has a quota, the last known size of each of its partitions, in their order.
+//
+// Unlike [Sum], a quota never extrapolates, because a few large values in the measured partitions would then make a half-empty
+// bucket refuse writes. A partition without a reachable replica keeps the latest size that any reporting node has seen instead.
+type KnownSizes map[string]schema.PartitionSizes
+
+// Update returns the sizes after a measurement, for the buckets in totals. It does not modify k. The value in totals is used
+// only if k lacks the bucket, as after an upgrade. ok is false if no partition of some bucket was measured.
+func (k KnownSizes) Update(m Measurement, totals map[string]uint64) (next KnownSizes, ok bool) {
+	// A node with another layout has measured other partitions.
+	reports := maps.Clone(m.Reports)
+	maps.DeleteFunc(reports, func(_ kv.NodeID, r schema.NodeUsage) bool { return r.Layout != m.Layout.Hash().String() })
+	ranks := rankReporters(m.Layout, m.Asked, reports)
+	next, ok = make(KnownSizes, len(totals)), true
+	for name, total := range totals {
+		first, end := bucket.PartitionRange(name, m.Layout.Partitions(), m.Layout.Partition)
+		sizes := k.recallSizes(name, first, end, total, m.Reports)
+		measured := make(map[kv.NodeID][]*schema.PartitionSize)
+		for p, replicas := first, m.Replicas(name); p < end; p++ {
+			if ranks[p] < replicas {
+				id := m.Layout.Owners(ring.Partition(p))[ranks[p]]
+				sizes[p-first].Bytes, sizes[p-first].Measured = 0, m.Time.UnixMilli()
+				measured[id] = append(measured[id], &sizes[p-first])
+			}
 		}
-		first, end := bucket.PartitionRange(name, l.Partitions(), l.Partition)
-		switch measured := countBelow(ranks[first:end], replicas(name)); {
-		case measured == end-first:
-		case measured == 0:
-			missing[name], ok = before-min(before, found), false
-		case isSameGap:
-			missing[name] = q.missing[name]
-		default:
-			missing[name] = before - min(before, found)
+		for id, share := range measured {
+			applyReport(share, reports[id].Buckets[name].Bytes, reports[id].Partitions[name])
 		}
-		sizes[name] = found + missing[name]
+		next[name], ok = sizes, ok && len(measured) > 0
 	}
-	q.ranks, q.missing = ranks, missing
-	return sizes, ok
+	return next, ok
 }
 
-// RestoreUncounted raises the size of each bucket that some node is still counting to its previous size. Otherwise a restart of
-// all nodes would lift the quota of a full bucket until they have counted it again.
-func RestoreUncounted(sizes, previous map[string]uint64, reports map[kv.NodeID]schema.NodeUsage) {
+// recallSizes returns the latest size of each partition in [first, end) that this node or a reporting one remembers.
+func (k KnownSizes) recallSizes(name string, first, end int, total uint64, reports map[kv.NodeID]schema.NodeUsage) schema.PartitionSizes {
+	sizes := make(schema.PartitionSizes, end-first)
+	for i := range sizes {
+		sizes[i] = schema.PartitionSize{Partition: uint16(first + i), Bytes: divideEvenly(total, len(sizes), i)}
+	}
+	if len(k[name]) == len(sizes) {
+		copy(sizes, k[name])
+	}
 	for _, r := range reports {
-		for name, u := range r.Buckets {
-			if !u.Exact && previous[name] > sizes[name] {
-				sizes[name] = previous[name]
+		for _, s := range r.LastKnown[name] {
+			if i := int(s.Partition) - first; i >= 0 && i < len(sizes) && s.Measured > sizes[i].Measured {
+				sizes[i] = s
 			}
 		}
 	}
+	return sizes
+}
+
+// applyReport sets the sizes of the partitions that one node has measured, which are in ascending order. Release 0.6 reports
+// only their total.
+func applyReport(share []*schema.PartitionSize, total uint64, reported schema.PartitionSizes) {
+	if len(reported) == 0 {
+		for i, s := range share {
+			s.Bytes = divideEvenly(total, len(share), i)
+		}
+	}
+	compare := func(s *schema.PartitionSize, p uint16) int { return int(s.Partition) - int(p) }
+	for _, s := range reported {
+		if i, found := slices.BinarySearchFunc(share, s.Partition, compare); found {
+			share[i].Bytes = s.Bytes
+		}
+	}
+}
+
+// divideEvenly returns part i of n. The parts add up to total.
+func divideEvenly(total uint64, n, i int) uint64 { return (total + uint64(i)) / uint64(n) }
+
+// SumBuckets returns the size of each bucket.
+func (k KnownSizes) SumBuckets() map[string]uint64 {
+	totals := make(map[string]uint64, len(k))
+	for name, sizes := range k {
+		var total uint64
+		for _, s := range sizes {
+			total += s.Bytes
+		}
+		totals[name] = total
+	}
+	return totals
+}
+
+// ListChanged returns the buckets that only one of k and old has, or whose sizes differ in some partition.
+func (k KnownSizes) ListChanged(old KnownSizes) (names []string) {
+	for name, sizes := range k {
+		if !slices.EqualFunc(sizes, old[name], func(a, b schema.PartitionSize) bool { return a.Bytes == b.Bytes }) {
+			names = append(names, name)
+		}
+	}
+	for name := range old {
+		if _, found := k[name]; !found {
+			names = append(names, name)
+		}
+	}
+	return names
 }
 
 const (

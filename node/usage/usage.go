@@ -2,7 +2,8 @@
 //
 // Every partition is assigned to one of its replicas, so that each key counts once. Each node measures its
 // partitions with a [Meter], and [Sum] adds up the nodes' reports. A bucket with a quota has exact totals,
-// which package totals maintains. Other buckets are measured only on request, so their writes pay nothing.
+// which package totals maintains and [KnownSizes] adds up. Other buckets are measured only on request, so their writes pay
+// nothing.
 //
 // A meter measures a bucket in two steps. It first counts the key names: in the key index or, if the bucket
 // has too many, in a fraction of the Merkle leaves. It then reads a random sample of these keys, to learn how
@@ -39,15 +40,12 @@ func findFirst(owners, nodes []kv.NodeID) int {
 	return slices.IndexFunc(owners, func(id kv.NodeID) bool { return slices.Contains(nodes, id) })
 }
 
-// Sum adds up the nodes' reports, and returns the usage by bucket name. The partitions were divided among the
-// nodes in asked, and replicas returns the replication factor of a bucket. If no replica of some partitions
-// has reported, Sum extrapolates from the others.
-func Sum(
-	l *ring.Layout, asked []kv.NodeID, reports map[kv.NodeID]schema.NodeUsage, replicas func(bucket string) int,
-) map[string]schema.Usage {
-	ranks := rankReporters(l, asked, reports)
+// Sum adds up the nodes' reports, and returns the usage by bucket name. If no replica of some partitions has reported, Sum
+// extrapolates from the others.
+func Sum(m Measurement) map[string]schema.Usage {
+	l, ranks := m.Layout, rankReporters(m.Layout, m.Asked, m.Reports)
 	total, sameLayout := make(map[string]schema.Usage), true
-	for _, report := range reports {
+	for _, report := range m.Reports {
 		sameLayout = sameLayout && report.Layout == l.Hash().String()
 		for name, u := range report.Buckets {
 			sum, seen := total[name]
@@ -57,7 +55,7 @@ func Sum(
 	}
 	for name, u := range total {
 		first, end := bucket.PartitionRange(name, l.Partitions(), l.Partition)
-		measured := countBelow(ranks[first:end], replicas(name))
+		measured := countBelow(ranks[first:end], m.Replicas(name))
 		u.Exact = u.Exact && sameLayout && measured == end-first
 		if measured > 0 {
 			u = scaleUsage(u, float64(end-first)/float64(measured))

@@ -197,7 +197,7 @@ func computeLayout(t *testing.T, nodes int) *ring.Layout {
 
 // Whichever nodes take part, the sum counts each partition once, and is exact only if none was left out.
 func TestSum(t *testing.T) {
-	l := computeLayout(t, 5)
+	l, three := computeLayout(t, 5), func(string) int { return 3 }
 	for _, nodes := range [][]kv.NodeID{{1, 2, 3, 4, 5}, {1, 3, 5}, {2}} {
 		reports := make(map[kv.NodeID]schema.NodeUsage)
 		for _, id := range nodes {
@@ -209,7 +209,7 @@ func TestSum(t *testing.T) {
 			}
 			reports[id] = schema.NodeUsage{Layout: l.Hash().String(), Buckets: map[string]schema.Usage{"b": u}}
 		}
-		got := Sum(l, nodes, reports, func(string) int { return 3 })["b"]
+		got := Sum(Measurement{Layout: l, Asked: nodes, Reports: reports, Replicas: three})["b"]
 		if want := (schema.Usage{Keys: 640, Exact: len(nodes) >= 3}); got != want {
 			t.Errorf("nodes %v: %+v, want %+v", nodes, got, want)
 		}
@@ -217,52 +217,81 @@ func TestSum(t *testing.T) {
 	const group = "jobs~one"
 	replica, want := l.Owners(l.Partition(kv.Key{Bucket: group, Name: "k"}.Hash()))[2], schema.Usage{Keys: 10, Exact: true}
 	reports := map[kv.NodeID]schema.NodeUsage{replica: {Layout: l.Hash().String(), Buckets: map[string]schema.Usage{group: want}}}
-	if got := Sum(l, []kv.NodeID{replica}, reports, func(string) int { return 3 })[group]; got != want {
+	if got := Sum(Measurement{Layout: l, Asked: []kv.NodeID{replica}, Reports: reports, Replicas: three})[group]; got != want {
 		t.Errorf("a single key group with one replica up: %+v, want %+v", got, want)
 	}
 }
 
-// A bucket with one replica has most of its data on node 1. The loss of another node neither multiplies nor forgets any bytes.
-func TestQuotaSumsCarryOverMissingPartitions(t *testing.T) {
+// measureShares returns a measurement of the bucket "b", which has one replica. Each reporting node has all its bytes in one
+// partition.
+func measureShares(l *ring.Layout, second int64, bytes map[kv.NodeID]uint64) Measurement {
+	m := Measurement{
+		Layout: l, Asked: slices.Sorted(maps.Keys(bytes)), Reports: make(map[kv.NodeID]schema.NodeUsage),
+		Replicas: func(string) int { return 1 }, Time: time.Unix(second, 0),
+	}
+	for id, size := range bytes {
+		p := slices.Index(AssignPartitions(l, []kv.NodeID{1, 2, 3}, id), true)
+		m.Reports[id] = schema.NodeUsage{
+			Layout: l.Hash().String(), Buckets: map[string]schema.Usage{"b": {Bytes: size}},
+			Partitions: map[string]schema.PartitionSizes{"b": {{Partition: uint16(p), Bytes: size}}},
+			LastKnown:  make(map[string]schema.PartitionSizes),
+		}
+	}
+	return m
+}
+
+// The loss of a node neither multiplies nor forgets any bytes, even if other nodes' shares change at the same time.
+func TestKnownSizesKeepMissingPartitions(t *testing.T) {
 	l := computeLayout(t, 3)
-	var sums QuotaSums
-	sizes := map[string]uint64{"b": 0}
+	var known KnownSizes
 	for i, step := range []struct {
-		bytes       map[kv.NodeID]uint64
-		otherLayout kv.NodeID
-		want        uint64
+		bytes                   map[kv.NodeID]uint64
+		otherLayout, oldRelease kv.NodeID
+		want                    uint64
 	}{
+		{want: 777}, // the total that release 0.6 has saved
 		{bytes: map[kv.NodeID]uint64{1: 900, 2: 10, 3: 50}, want: 960},
-		{bytes: map[kv.NodeID]uint64{1: 900, 2: 10}, want: 960},
+		{bytes: map[kv.NodeID]uint64{1: 0, 2: 10}, want: 60},
 		{bytes: map[kv.NodeID]uint64{1: 1000, 2: 10}, want: 1060},
+		{want: 1060},
 		{bytes: map[kv.NodeID]uint64{1: 100, 2: 10}, want: 160},
-		{want: 160},
 		{bytes: map[kv.NodeID]uint64{1: 100, 2: 10, 3: 5}, want: 115},
 		{bytes: map[kv.NodeID]uint64{1: 100, 2: 10, 3: 105}, otherLayout: 3, want: 115},
+		{bytes: map[kv.NodeID]uint64{1: 100, 2: 10, 3: 301}, oldRelease: 3, want: 411},
+		{bytes: map[kv.NodeID]uint64{2: 20}, want: 421},
 	} {
-		reports := make(map[kv.NodeID]schema.NodeUsage)
-		for id, bytes := range step.bytes {
-			report := schema.NodeUsage{Layout: l.Hash().String(), Buckets: map[string]schema.Usage{"b": {Bytes: bytes}}}
-			if id == step.otherLayout {
-				report.Layout = "other"
-			}
-			reports[id] = report
+		m := measureShares(l, int64(i+1), step.bytes)
+		if r, found := m.Reports[step.otherLayout]; found {
+			r.Layout = "other"
+			m.Reports[step.otherLayout] = r
 		}
+		clear(m.Reports[step.oldRelease].Partitions)
 		var ok bool
-		sizes, ok = sums.Update(l, slices.Sorted(maps.Keys(reports)), reports, func(string) int { return 1 }, sizes)
-		if sizes["b"] != step.want || ok != (len(reports) > 0) {
-			t.Errorf("step %d: %d bytes, %v, want %d", i, sizes["b"], ok, step.want)
+		known, ok = known.Update(m, map[string]uint64{"b": 777})
+		if got := known.SumBuckets()["b"]; got != step.want || ok != (len(step.bytes) > 0) {
+			t.Errorf("step %d: %d bytes, %v, want %d", i, got, ok, step.want)
 		}
 	}
 }
 
-func TestRestoreUncounted(t *testing.T) {
-	sizes := map[string]uint64{"counted": 10, "full": 10, "grown": 200}
-	RestoreUncounted(sizes, map[string]uint64{"counted": 100, "full": 100, "grown": 100}, map[kv.NodeID]schema.NodeUsage{
-		1: {Buckets: map[string]schema.Usage{"counted": {Bytes: 10, Exact: true}, "full": {Bytes: 10}, "grown": {Bytes: 200}}},
-	})
-	if want := map[string]uint64{"counted": 10, "full": 100, "grown": 200}; !maps.Equal(sizes, want) {
-		t.Errorf("got %v, want %v", sizes, want)
+// Node 3 changes and fails while node 1 is down. Nodes 1 and 2 then agree on what node 2 has seen.
+func TestKnownSizesPreferLatest(t *testing.T) {
+	l, totals := computeLayout(t, 3), map[string]uint64{"b": 0}
+	stale, _ := KnownSizes{}.Update(measureShares(l, 1, map[kv.NodeID]uint64{1: 1, 2: 10, 3: 900}), totals)
+	fresh, _ := stale.Update(measureShares(l, 2, map[kv.NodeID]uint64{2: 10, 3: 100}), totals)
+	m := measureShares(l, 3, map[kv.NodeID]uint64{1: 1, 2: 10})
+	for id, known := range map[kv.NodeID]KnownSizes{1: stale, 2: fresh} {
+		text, _ := known["b"].MarshalText()
+		var sent schema.PartitionSizes
+		if err := sent.UnmarshalText(text); err != nil || !slices.Equal(sent, known["b"]) {
+			t.Fatalf("sent %v, received %v, %v", known["b"], sent, err)
+		}
+		m.Reports[id].LastKnown["b"] = sent
+	}
+	for _, known := range []KnownSizes{stale, fresh, nil} {
+		if next, _ := known.Update(m, totals); next.SumBuckets()["b"] != 111 {
+			t.Errorf("from %v: %v", known.SumBuckets(), next.SumBuckets())
+		}
 	}
 }
 

@@ -81,6 +81,10 @@ type QuotaState struct {
 type NodeUsage struct {
 	Layout  string           `json:"layout"` // hash of the layout by which the node chose its partitions
 	Buckets map[string]Usage `json:"buckets,omitempty"`
+	// Partitions divides the bytes of each bucket that has a quota among its partitions.
+	Partitions map[string]PartitionSizes `json:"partitions,omitempty"`
+	// LastKnown has the sizes that the node remembers, for each such bucket that may have partitions without a reachable replica.
+	LastKnown map[string]PartitionSizes `json:"last_known,omitempty"`
 }
 
 // NumberOrString is a setting that JSON may give as a number or as a string, such as 2 or "quorum".

@@ -22,6 +22,12 @@ func LeafRange(partition uint16, leaf uint8) (from, to []byte) {
 	return PrefixRange(append(binary.BigEndian.AppendUint16([]byte{byte(SpaceRecord)}, partition), leaf))
 }
 
+// BucketLeafRange is like [LeafRange] for the records of one bucket, without collection items.
+func BucketLeafRange(partition uint16, leaf uint8, bucket string) (from, to []byte) {
+	from, _ = LeafRange(partition, leaf)
+	return PrefixRange(append(from, appendKey(nil, kv.Key{Bucket: bucket})[1:]...))
+}
+
 // ItemsRange returns the storage key range of those items of one collection whose names are >= first.
 func ItemsRange(partition uint16, key kv.Key, kind kv.ItemKind, first string) (from, to []byte) {
 	at := SlotAddress(kv.Slot{Partition: partition, Key: key.Of(kind, "")}).Bytes()

@@ -159,6 +159,7 @@ func (t *Tracker) applyLog(snapshot *storage.Snapshot, log *changeLog) error {
 func (t *Tracker) applyMissed(b *account, partition uint16, bytes int64) {
 	if b.complete != nil {
 		b.complete.addChange(partition, t.now, amount{bytes: bytes})
+		b.isUnsaved = true
 	}
 	t.noteMissedChanges(b)
 	t.wakeWorker()

@@ -12,7 +12,8 @@ import (
 type count struct {
 	*ledger
 
-	last string // the name of the last key that was counted
+	last    string // the name of the last key that was counted
+	records int    // how many the count has read
 }
 
 func (c *count) hasPassed(name string) bool { return c != nil && name <= c.last }
@@ -22,9 +23,15 @@ func (c *count) hasPassed(name string) bool { return c != nil && name <= c.last 
 func (t *Tracker) advanceCounts(snapshot *storage.Snapshot) error {
 	for end := time.Now().Add(t.limits.countTime); len(t.counting) > 0; {
 		b := t.counting[0]
-		if err := t.countPage(snapshot, b, end); err != nil {
+		err := t.countPage(snapshot, b, end)
+		if err == nil && b.complete == nil && b.count.records >= t.limits.sampleKeys {
+			b.complete, err = t.estimateTotals(snapshot, b)
+			b.isUnsaved = true
+		}
+		if err != nil {
 			return err
 		}
+		t.wakeWorker() // to continue the count, or to save its result
 		if t.counting = t.counting[1:]; b.count != nil {
 			t.counting = append(t.counting, b)
 		}
@@ -71,34 +78,37 @@ func (t *Tracker) countPage(snapshot *storage.Snapshot, b *account, end time.Tim
 		return err
 	}
 	for _, k := range page {
-		if err := t.countKey(snapshot, b, k.own, k.kinds); errors.Is(err, storage.ErrCorrupt) {
+		before := t.recordsRead
+		switch state, err := t.readKey(snapshot, b, k.own, k.kinds); {
+		case err == nil:
+			b.count.addKey(k.own.Partition, state, 1)
+		case errors.Is(err, storage.ErrCorrupt):
 			b.count.isInexact = true // one damaged key must not suspend the quota
-		} else if err != nil {
+		default:
 			return err
 		}
+		b.count.records += t.recordsRead - before
 		if b.count.last = k.own.Key.Name; k.kinds != 0 && time.Now().After(end) {
 			return nil
 		}
 	}
 	if !more {
-		b.complete, b.count = b.count.ledger, nil
+		b.complete, b.count, b.isUnsaved = b.count.ledger, nil, true
 	}
 	return nil
 }
 
-func (t *Tracker) countKey(snapshot *storage.Snapshot, b *account, own kv.Slot, kinds kindSet) error {
+// readKey reads a key's own record and its collections.
+func (t *Tracker) readKey(snapshot *storage.Snapshot, b *account, own kv.Slot, kinds kindSet) (keyState, error) {
 	record, err := snapshot.Get(own)
 	if err != nil {
-		return err
+		return keyState{}, err
 	}
 	t.recordsRead++
 	state := keyState{name: own.Key.Name, phases: appendPhases(nil, &record, b.isLWW.Load(), t.now)}
 	if kinds != 0 {
 		b.hasItems.Store(true)
-		if state.items, err = t.sumItems(snapshot, b, own, kinds, state.phases, true); err != nil {
-			return err
-		}
+		state.items, err = t.sumItems(snapshot, b, own, kinds, state.phases, true)
 	}
-	b.count.addKey(own.Partition, state, 1)
-	return nil
+	return state, err
 }

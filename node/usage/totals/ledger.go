@@ -39,7 +39,7 @@ type ledger struct {
 	scheduled  int   // the number of changes in schedule
 	horizon    int64 // schedule omits the changes from this time on
 	renewAt    int64 // when a new count must begin: before the horizon, or because changes were missed
-	isInexact  bool  // a change was missed, or a key was unreadable
+	isInexact  bool  // a change may have been missed, a key was unreadable, or the sizes come from a sample
 }
 
 func newLedger(now int64) *ledger {
@@ -48,11 +48,11 @@ func newLedger(now int64) *ledger {
 	}
 }
 
-// addKey adds a key with all its future changes, or subtracts it if sign is -1.
-func (l *ledger) addKey(partition uint16, k keyState, sign int64) {
+// addKey adds n copies of a key with all its future changes. A negative n subtracts them.
+func (l *ledger) addKey(partition uint16, k keyState, n int64) {
 	var previous amount
 	for i := range k.phases {
-		size := k.measurePhase(i).times(sign)
+		size := k.measurePhase(i).times(n)
 		l.addChange(partition, k.phases[i].from, size.plus(previous.times(-1)))
 		previous = size
 	}
@@ -122,16 +122,27 @@ func (l *ledger) shortenSchedule() {
 	}
 }
 
-// sumPartitions returns the usage in the partitions for which assigned is true.
-func (l *ledger) sumPartitions(assigned []bool) schema.Usage {
+// sumPartitions returns the usage in the partitions for which assigned is true, and the sizes of those that are not empty.
+func (l *ledger) sumPartitions(assigned []bool) (schema.Usage, schema.PartitionSizes) {
 	var sum amount
+	var sizes schema.PartitionSizes
+	var debt int64
 	for p, a := range l.partitions {
 		if int(p) < len(assigned) && assigned[p] {
-			sum = sum.plus(a)
+			if sum = sum.plus(a); a.bytes > 0 {
+				sizes = append(sizes, schema.PartitionSize{Partition: p, Bytes: uint64(a.bytes)})
+			} else {
+				debt -= a.bytes
+			}
 		}
+	}
+	// Inexact totals can be negative in some partitions. Leaving those out would overstate the sum.
+	for i := 0; i < len(sizes) && debt > 0; i++ {
+		paid := min(debt, int64(sizes[i].Bytes))
+		sizes[i].Bytes, debt = sizes[i].Bytes-uint64(paid), debt-paid
 	}
 	return schema.Usage{
 		Keys: uint64(max(sum.keys, 0)), Bytes: uint64(max(sum.bytes, 0)), Exact: !l.isInexact && l.now < l.horizon,
 		Expiring: uint64(max(sum.expiring, 0)), TotalTTL: uint64(max(sum.expiries-sum.expiring*l.now*1000, 0)) / 1000,
-	}
+	}, sizes
 }

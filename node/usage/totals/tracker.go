@@ -26,10 +26,15 @@ type limits struct {
 	minCachedItems int
 	pageKeys       int
 	countTime      time.Duration
+	sampleKeys     int           // also the number of records after which a first count turns to a sample
+	sampleTime     time.Duration // for drawing a sample, and again for reading it
+	savedChanges   int           // scheduled changes in one bucket's saved totals, of up to 40 bytes each
+	savePause      time.Duration
 }
 
 var defaultLimits = limits{
 	logBytes: 32 << 20, scheduled: 500_000, cachedSizes: 50_000, minCachedItems: minCachedItems, pageKeys: 256, countTime: stepPause,
+	sampleKeys: 8192, sampleTime: 400 * time.Millisecond, savedChanges: 8192, savePause: time.Second,
 }
 
 // stepPause is the time between two steps in the background. It lets a step apply many changes together, and limits counts to
@@ -42,21 +47,30 @@ type account struct {
 	isLWW    atomic.Bool
 	hasItems atomic.Bool // a count or a change has met a collection
 
-	complete   *ledger // nil until the first count has ended
+	complete   *ledger // covers all keys; nil until there is a count, a sample or saved totals
 	count      *count  // nil unless the bucket is being counted
 	generation uint64  // changes whenever the bucket may have missed a change; no other bucket has the same
+	isUnsaved  bool    // complete has changed since it was saved
 }
 
-// findBestLedger returns the complete ledger, or else that of the first count. It is nil once the quota has been removed.
-func (b *account) findBestLedger() *ledger {
-	if b.complete == nil && b.count != nil {
-		return b.count.ledger
+// sumPartitions returns a bucket's usage in the partitions for which assigned is true. The keys that a count has passed are a
+// lower bound, so they replace inexact totals that are smaller.
+func (b *account) sumPartitions(assigned []bool) (u schema.Usage, sizes schema.PartitionSizes) {
+	if b.complete != nil {
+		u, sizes = b.complete.sumPartitions(assigned)
 	}
-	return b.complete
+	if b.count != nil && !u.Exact {
+		if counted, countedSizes := b.count.sumPartitions(assigned); counted.Bytes > u.Bytes {
+			counted.Exact = false
+			return counted, countedSizes
+		}
+	}
+	return u, sizes
 }
 
 func (b *account) replaceKey(own kv.Slot, old, next keyState) {
 	if b.complete != nil {
+		b.isUnsaved = true
 		b.complete.addKey(own.Partition, old, -1)
 		b.complete.addKey(own.Partition, next, 1)
 	}
@@ -107,8 +121,8 @@ type Tracker struct {
 	ledgers     []*ledger
 	counting    []*account // the buckets that are being counted, in the order of their turns
 	sizes       map[kv.Slot]*sizeEntry
-	hasStarted  bool // every bucket that had a quota when the node started has been counted
-	recordsRead int  // by counts and by scans of collections
+	nextSave    time.Time
+	recordsRead int // by counts and by scans of collections
 }
 
 // NewTracker returns a tracker for a store. clock must return the time by which keys expire. Closing stop interrupts a step.
@@ -121,7 +135,7 @@ func NewTracker(store *storage.Store, clock func() time.Time, buckets func() buc
 	return t
 }
 
-// Run applies changes and continues counts until ctx ends. It sets no timer while there is nothing to do.
+// Run applies changes, continues counts and saves the totals until ctx ends. It sets no timer while there is nothing to do.
 func (t *Tracker) Run(ctx context.Context) {
 	for t.wakeWorker(); ; {
 		select {
@@ -129,7 +143,7 @@ func (t *Tracker) Run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		_ = t.stepAndCall(ctx, func() {}) // the next call of Measure retries, and reports the error
+		_ = t.stepAndCall(ctx, t.saveChanges) // the next call of Measure retries, and reports the error
 		if deadline.Sleep(ctx, stepPause) != nil {
 			return
 		}
@@ -138,33 +152,22 @@ func (t *Tracker) Run(ctx context.Context) {
 
 func (t *Tracker) wakeWorker() { notify.Set(t.wake) }
 
-// Report is the result of [Tracker.Measure].
-type Report struct {
-	// Buckets has the usage of every bucket that has a quota and has been counted.
-	Buckets map[string]schema.Usage
-	// Partial has a lower bound for each of the others.
-	Partial map[string]schema.Usage
-	// IsStarting is true until the buckets that had a quota when the node started have been counted.
-	IsStarting bool
-}
-
-// Measure returns the current usage in the partitions for which assigned is true. Without partitions, it sets only IsStarting.
-func (t *Tracker) Measure(ctx context.Context, assigned []bool) (Report, error) {
-	r := Report{Buckets: make(map[string]schema.Usage), Partial: make(map[string]schema.Usage)}
+// Measure returns the current usage of every bucket that has a quota, in the partitions for which assigned is true. It also
+// returns the sizes of those partitions that are not empty.
+func (t *Tracker) Measure(ctx context.Context, assigned []bool) (map[string]schema.Usage, map[string]schema.PartitionSizes, error) {
+	buckets, partitions := make(map[string]schema.Usage), make(map[string]schema.PartitionSizes)
 	err := t.stepAndCall(ctx, func() {
-		if r.IsStarting = !t.hasStarted; len(assigned) == 0 {
+		if len(assigned) == 0 {
 			return
 		}
 		for name, b := range *t.accounts.Load() {
-			if u := b.findBestLedger().sumPartitions(assigned); b.complete != nil {
-				r.Buckets[name] = u
-			} else {
-				u.Exact = false
-				r.Partial[name] = u
+			u, sizes := b.sumPartitions(assigned)
+			if buckets[name] = u; len(sizes) > 0 {
+				partitions[name] = sizes
 			}
 		}
 	})
-	return r, err
+	return buckets, partitions, err
 }
 
 // stepAndCall runs one step, and then calls fn under the same lock.
@@ -175,18 +178,19 @@ func (t *Tracker) stepAndCall(ctx context.Context, fn func()) error {
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
+	err := t.step()
+	if err == nil {
+		fn()
+	}
+	return err
+}
+
+// step brings the totals up to date, and continues the counts.
+func (t *Tracker) step() error {
 	t.now = max(t.now, t.clock().Unix())
 	t.updateAccounts()
 	t.advanceLedgers()
-	if err := t.catchUp(); err != nil {
-		return err
-	}
-	t.hasStarted = t.hasStarted || !slices.ContainsFunc(t.counting, func(b *account) bool { return b.complete == nil })
-	if len(t.counting) > 0 {
-		t.wakeWorker()
-	}
-	fn()
-	return nil
+	return t.catchUp()
 }
 
 // updateAccounts follows the changes of quotas and conflict policies.
@@ -210,10 +214,15 @@ func (t *Tracker) updateAccounts() {
 	for name, b := range previous {
 		if accounts[name] == nil {
 			b.complete, b.count = nil, nil
+			t.submitEntry(savedPrefix+name, nil)
 		}
 	}
-	t.counting = slices.DeleteFunc(t.counting, func(b *account) bool { return b.count == nil })
+	t.dropEndedCounts()
 	maps.DeleteFunc(t.sizes, func(own kv.Slot, _ *sizeEntry) bool { return accounts[own.Key.Bucket] == nil })
+}
+
+func (t *Tracker) dropEndedCounts() {
+	t.counting = slices.DeleteFunc(t.counting, func(b *account) bool { return b.count == nil })
 }
 
 // noteMissedChanges stops trusting what is known of a bucket, so that it is counted again.

@@ -28,6 +28,7 @@ var allPartitions = slices.Repeat([]bool{true}, testPartitions)
 type fixture struct {
 	t       *testing.T
 	random  *rand.Rand
+	disk    *memory.Disk
 	engine  engine.Engine
 	store   *storage.Store
 	tracker *Tracker
@@ -38,8 +39,17 @@ type fixture struct {
 
 func newFixture(t *testing.T, seed uint64, l limits) *fixture {
 	t.Helper()
-	f := &fixture{t: t, random: rand.New(rand.NewPCG(seed, 0)), engine: memory.New().Open(), now: time.Unix(1_800_000_000, 0)}
+	f := &fixture{t: t, random: rand.New(rand.NewPCG(seed, 0)), disk: memory.New(), now: time.Unix(1_800_000_000, 0)}
+	f.openStore(l)
+	t.Cleanup(func() { _ = f.store.Close() })
+	f.check(f.store.RaiseSchema(kv.SchemaItems))
+	return f
+}
+
+// openStore starts a store and its tracker, as a node does.
+func (f *fixture) openStore(l limits) {
 	var err error
+	f.engine = f.disk.Open()
 	f.store, err = storage.Open(f.engine, storage.Options{
 		Random: rand.Uint64, Now: time.Now,
 		OnCommit: func(partition uint16, key kv.Key, old, next *kv.Record) {
@@ -47,10 +57,24 @@ func newFixture(t *testing.T, seed uint64, l limits) *fixture {
 		},
 	})
 	f.check(err)
-	t.Cleanup(func() { _ = f.store.Close() })
-	f.check(f.store.RaiseSchema(kv.SchemaItems))
-	f.restartTracker(l)
-	return f
+	f.tracker = NewTracker(f.store, func() time.Time { return f.now }, func() bucket.Table { return f.table }, nil)
+	f.tracker.limits = l
+	f.check(f.tracker.Load())
+}
+
+// restart reopens the store. Unless isClean is set, the tracker gets no chance to save its totals, as in a crash.
+func (f *fixture) restart(isClean bool) {
+	if isClean {
+		f.tracker.Close()
+	}
+	f.check(f.store.Close())
+	f.openStore(f.tracker.limits)
+}
+
+// runWorker runs one step of the worker, which saves any changed totals.
+func (f *fixture) runWorker() {
+	f.tracker.nextSave = time.Time{}
+	f.check(f.tracker.stepAndCall(f.t.Context(), f.tracker.saveChanges))
 }
 
 func (f *fixture) check(err error) {
@@ -58,11 +82,6 @@ func (f *fixture) check(err error) {
 	if err != nil {
 		f.t.Fatal(err)
 	}
-}
-
-func (f *fixture) restartTracker(l limits) {
-	f.tracker = NewTracker(f.store, func() time.Time { return f.now }, func() bucket.Table { return f.table }, nil)
-	f.tracker.limits = l
 }
 
 func (f *fixture) setQuota(name string, quota uint64, policy bucket.Policy) {
@@ -125,10 +144,18 @@ func (f *fixture) expireKey(key kv.Key, end int64) {
 	})
 }
 
-func (f *fixture) measure(assigned []bool) Report {
-	r, err := f.tracker.Measure(f.t.Context(), assigned)
+func (f *fixture) measure(assigned []bool) map[string]schema.Usage {
+	buckets, partitions, err := f.tracker.Measure(f.t.Context(), assigned)
 	f.check(err)
-	return r
+	for name, u := range buckets {
+		for _, p := range partitions[name] {
+			u.Bytes -= p.Bytes
+		}
+		if u.Bytes != 0 {
+			f.t.Fatalf("%v do not add up to %+v", partitions[name], buckets[name])
+		}
+	}
+	return buckets
 }
 
 // settle runs steps until no count is running or due.
@@ -197,7 +224,7 @@ func (f *fixture) compareWithScan(when string) {
 	for p := range uint16(testPartitions) {
 		assigned := make([]bool, testPartitions)
 		assigned[p] = true
-		got := f.measure(assigned).Buckets
+		got := f.measure(assigned)
 		for name, e := range f.table.All() {
 			if want := f.scanPartition(name, p); e.Quota != 0 && got[name] != want {
 				f.t.Fatalf("%s, bucket %s, partition %d: got %+v, want %+v", when, name, p, got[name], want)
@@ -249,9 +276,9 @@ func TestTotalsMatchScan(t *testing.T) {
 		case 1:
 			l.logBytes = 2000
 		case 2:
-			l.scheduled = 16
+			l.scheduled, l.savedChanges = 16, 6
 		case 3:
-			l.cachedSizes = 2
+			l.cachedSizes, l.sampleKeys = 2, 4
 		}
 		f := newFixture(t, seed, l)
 		f.setQuota("a", 1, bucket.LWW)
@@ -261,12 +288,12 @@ func TestTotalsMatchScan(t *testing.T) {
 				f.writeRandomly([]string{"a", "b"}[n%2])
 			case n < 165:
 				f.now = f.now.Add(time.Duration(f.random.IntN(3000)) * time.Millisecond)
-			case n < 190:
-				f.measure(nil)
-			case n < 192:
+			case n < 187:
+				f.runWorker()
+			case n < 189:
 				f.setQuota("b", uint64(f.random.IntN(4)), []bucket.Policy{bucket.Siblings, bucket.LWW}[min(i/400, n%2)])
 			case n < 193:
-				f.restartTracker(l)
+				f.restart(n%2 == 0)
 			default:
 				f.compareWithScan(fmt.Sprintf("seed %d, step %d", seed, i))
 			}
@@ -281,11 +308,11 @@ func TestTotalsDuringWrites(t *testing.T) {
 	f := newFixture(t, 1, l)
 	f.setQuota("a", 1, bucket.LWW)
 	for round := range 10 {
-		f.restartTracker(l)
+		f.restart(false)
 		var steps sync.WaitGroup
 		steps.Go(func() {
 			for range 200 {
-				if _, err := f.tracker.Measure(t.Context(), nil); err != nil {
+				if _, _, err := f.tracker.Measure(t.Context(), nil); err != nil {
 					t.Error(err)
 				}
 			}
@@ -317,7 +344,7 @@ func TestUnchangedDataIsNotScanned(t *testing.T) {
 		f.compareWithScan("after writes")
 	}
 	f.now = f.now.Add(time.Hour)
-	if got := f.measure(allPartitions).Buckets["a"]; got.Keys != 2 || f.tracker.recordsRead != read {
+	if got := f.measure(allPartitions)["a"]; got.Keys != 2 || f.tracker.recordsRead != read {
 		t.Errorf("got %+v after reading %d more records", got, f.tracker.recordsRead-read)
 	}
 }
@@ -337,20 +364,26 @@ func TestPolicyChangeStartsNewCount(t *testing.T) {
 }
 
 func TestCountYieldsLowerBound(t *testing.T) {
-	l := defaultLimits
-	l.pageKeys, l.countTime = 2, 0
-	f := newFixture(t, 1, l)
-	for i := range 10 {
-		f.putValue(kv.Key{Bucket: "a", Name: strconv.Itoa(i)}, 9, 0)
-		f.putValue(kv.Key{Bucket: "b", Name: strconv.Itoa(i)}, 9, 0)
+	f := newFixture(t, 1, slowCountLimits())
+	f.fillBucket(10, 9, 0)
+	f.setQuota("a", 1, bucket.LWW)
+	if got := f.measure(allPartitions)["a"]; got != (schema.Usage{Keys: 2, Bytes: 20}) {
+		t.Errorf("while counting: %+v", got)
 	}
-	for _, name := range []string{"a", "b"} { // only the first has its quota from the start
-		f.setQuota(name, 1, bucket.LWW)
-		r := f.measure(allPartitions)
-		if r.Partial[name] != (schema.Usage{Keys: 2, Bytes: 20}) || r.IsStarting != (name == "a") {
-			t.Errorf("while counting %s: %+v", name, r)
-		}
-		f.compareWithScan("after counting " + name)
+	f.compareWithScan("after the count")
+}
+
+// slowCountLimits returns limits with which a count reads two keys in each step.
+func slowCountLimits() limits {
+	l := defaultLimits
+	l.pageKeys, l.countTime, l.sampleTime = 2, 0, time.Hour
+	return l
+}
+
+// fillBucket stores n keys in the bucket "a". Key i expires after i+1 times ttl.
+func (f *fixture) fillBucket(n, size int, ttl time.Duration) {
+	for i := range n {
+		f.putValue(kv.Key{Bucket: "a", Name: strconv.Itoa(i)}, size, time.Duration(i+1)*ttl)
 	}
 }
 
@@ -365,7 +398,7 @@ func TestFullLogKeepsQuota(t *testing.T) {
 		f.putValue(kv.Key{Bucket: "a", Name: strconv.Itoa(i)}, 99, 0)
 	}
 	logged := len(f.tracker.log.changes)
-	if got := f.measure(allPartitions).Buckets["a"]; got.Bytes != 1000 || got.Exact || logged != 1 {
+	if got := f.measure(allPartitions)["a"]; got.Bytes != 1000 || got.Exact || logged != 1 {
 		t.Errorf("got %+v from %d logged changes", got, logged)
 	}
 }
