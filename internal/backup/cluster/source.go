@@ -270,19 +270,20 @@ func (s *Client) queryOwner(ctx context.Context, o Member, batch []backup.Want, 
 		s.mergedBy[p.Partition] = cmp.Or(p.Home, o.Name)
 		out[i] = backup.Summary{
 			Partition: p.Partition, Reap: p.Reap, Tree: tree, Unreachable: p.Unreachable, Snapshot: p.Snapshot, Unsettled: p.Unsettled,
-			NoQuorum: p.NoQuorum,
-		}
-		for _, n := range p.UnreadN {
-			out[i].Unread.N |= bucket.FactorsOf(n)
-		}
-		for _, n := range p.NoQuorumN {
-			out[i].NoQuorumN |= bucket.FactorsOf(n)
+			NoQuorum: p.NoQuorum, NoQuorumN: collectFactors(p.NoQuorumN), Unread: backup.Unread{N: collectFactors(p.UnreadN)},
 		}
 	}
 	for _, p := range got.Partitions {
 		s.setHome(p.Partition, p.Home)
 	}
 	return out, nil
+}
+
+func collectFactors(list []int) (factors bucket.Factors) {
+	for _, n := range list {
+		factors |= bucket.FactorsOf(n)
+	}
+	return factors
 }
 
 // fetchAndCheckDisk calls fetch. If the replica fails, or cannot merge from a member that is up, its own disk may be the
