@@ -47,6 +47,12 @@ func disasterBugs() []plantedBug {
 			new: "if len(rivals) >= 0 {",
 		},
 		{
+			name: "in a disaster, a stalled follower overlooks the repair", breaks: whole,
+			pkg: "./internal/backup/repository", test: "TestStalledFollowerNoticesRepair", file: repository + "pass.go",
+			old: "errors.Is(err, errRetired) { // damage",
+			new: "errors.Is(err, errRetired) && false { // damage",
+		},
+		{
 			name: "in a disaster, a prune trusts its fast clock", breaks: "a running follower keeps its backup",
 			pkg: "./internal/backup/repository", test: "TestPruneWithFastClockKeepsRunningChain", file: repository + "retention.go",
 			old: "found && latest.Ended.Before(now)",

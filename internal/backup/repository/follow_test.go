@@ -110,7 +110,7 @@ func (f *followed) startFollower() {
 			},
 		})
 	}()
-	time.Sleep(time.Second)
+	advanceTime(time.Second)
 }
 
 // writeKeys writes a range of keys, or removes them without a trace if value is empty.
@@ -189,7 +189,7 @@ type moment struct {
 }
 
 func (f *followed) awaitPoint() moment {
-	time.Sleep(f.every)
+	advanceTime(f.every) // a pass may be due at the same instant
 	return moment{time.Now(), &cluster{records: maps.Clone(f.records), values: f.values}}
 }
 

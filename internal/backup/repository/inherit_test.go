@@ -141,6 +141,28 @@ func TestLostUnreadRecordsAreGap(t *testing.T) {
 	})
 }
 
+// The damage precedes the outage, so the follower can list the unread records of no partition.
+func TestStalledFollowerNoticesRepair(t *testing.T) {
+	runFollowed(t, time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
+		f.withLock(func() {
+			f.touched, f.catalog = nil, backup.Catalog{Buckets: smallBucket, Settings: map[string]string{"default-n": "3"}}
+			for i := range 200 {
+				f.putWithN(cacheKey(i), 1, "only in a segment")
+			}
+		})
+		f.awaitPoint()
+		for _, file := range f.listFiles("segments/") {
+			f.mustSucceed(f.repo.Put(t.Context(), file.Name, []byte("damage")))
+		}
+		var hidden map[kv.Key]kv.Record
+		f.withLock(func() { hidden = f.failReplicas(1, smallBucket) })
+		f.awaitPoint()
+		f.createNow(inFull)
+		f.checkAdvances(nil)
+		f.withLock(func() { f.healReplicas(hidden) })
+	})
+}
+
 func TestUnreadRecordsComeFromEarlierPointAfterDamage(t *testing.T) {
 	for _, dir := range []string{"packs/", "index/"} {
 		runOutage(t, 30, func(f *followed, hidden map[kv.Key]kv.Record) {

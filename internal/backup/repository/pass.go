@@ -119,6 +119,9 @@ func (f *follower) runPass(ctx context.Context, interval time.Duration) error {
 	began := f.readClock()
 	failure := f.collectDeltas(ctx, f.startCaptures(ctx, began))
 	if len(f.ready) == 0 {
+		if err := f.checkGeneration(ctx); errors.Is(err, errRetired) { // damage to the chain may be what stops all partitions
+			return err
+		}
 		return cmp.Or(failure, errors.New("no partition was read in time: see starling status"))
 	}
 	catalog, err := f.Source.FetchCatalog(ctx)
@@ -126,14 +129,23 @@ func (f *follower) runPass(ctx context.Context, interval time.Duration) error {
 		return err
 	}
 	// If the generation cannot be read, the point is stored anyway, because it is probably whole.
-	generation, unknown := f.repo.loadGeneration(ctx)
-	if unknown == nil && generation != f.generation { // a lower one means that the repository was emptied
-		return errRetired
+	unknown := f.checkGeneration(ctx)
+	if errors.Is(unknown, errRetired) {
+		return unknown
 	}
 	if err := f.sealSegment(began, interval, catalog); err != nil {
 		return err
 	}
 	return cmp.Or(f.storeSegment(ctx), failure, unknown)
+}
+
+// checkGeneration returns errRetired if the chain belongs to another generation than the repository.
+func (f *follower) checkGeneration(ctx context.Context) error {
+	generation, err := f.repo.loadGeneration(ctx)
+	if err == nil && generation != f.generation { // a lower one means that the repository was emptied
+		return errRetired
+	}
+	return err
 }
 
 // startCaptures starts to read the idle partitions, and returns the set of partitions for which the pass should wait.
