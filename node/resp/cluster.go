@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/roster"
 )
 
-// In cluster mode, the hash slots are divided evenly among the ready nodes. That spreads the clients' requests, but does not
-// say where keys are stored. Every node serves every key, so no node replies with MOVED.
+// In cluster mode, the hash slots are divided among the ready nodes, apart from one spare. That spreads the clients' requests,
+// but does not say where keys are stored. Every node serves every key, so no node replies with MOVED.
 
 var clusterCommands = []command.Spec{
 	{Name: "asking", Arity: 1, Flags: command.Fast, Run: replyOK, Summary: servesAllSummary},
@@ -72,7 +72,7 @@ func withRecordedList(handler func(*call, *roster.Roster) error) func(*command.C
 		if err != nil {
 			return err
 		}
-		c.server.Roster.RecordList(r, c.client.formatIP())
+		c.server.Roster.RecordList(r, c.client.formatIP(), !c.IsOption(1, "SLOTS"))
 		if r.Settled { // otherwise the client has already waited for discoveryWait
 			c.server.Roster.AwaitSettled(c.Ctx, discoveryWait)
 		}
@@ -98,56 +98,76 @@ func handleMyID(c *call) error {
 func handleClusterInfo(c *call) error {
 	r := c.server.Roster.AwaitSettled(c.Ctx, discoveryWait)
 	state, served := "ok", SlotCount
-	if r.Isolated || len(r.Ready) == 0 {
+	if r.Isolated || len(r.Ready) == 0 || len(r.Slots) == 0 {
 		state, served = "fail", 0
 	}
 	c.WriteVerbatim(fmt.Sprintf("cluster_state:%s\r\ncluster_slots_assigned:%d\r\ncluster_slots_ok:%d\r\ncluster_slots_pfail:0\r\n"+
-		"cluster_slots_fail:%d\r\ncluster_known_nodes:%d\r\ncluster_size:%[5]d\r\ncluster_current_epoch:%d\r\ncluster_my_epoch:%[6]d\r\n",
-		state, SlotCount, served, SlotCount-served, len(r.Ready), r.Epoch))
+		"cluster_slots_fail:%d\r\ncluster_known_nodes:%d\r\ncluster_size:%d\r\ncluster_current_epoch:%d\r\ncluster_my_epoch:%[7]d\r\n",
+		state, SlotCount, served, SlotCount-served, len(listClusterNodes(r)), len(r.Slots.ListOwners()), r.Epoch))
 	return nil
+}
+
+// listClusterNodes returns the nodes that have slots, and then the other ready ones.
+//
+// Redis would list the spare as a replica, and a failed node with the flag "fail". But clients send scans to a replica in
+// place of its master, and some send KEYS and DBSIZE to every master, including failed ones.
+func listClusterNodes(r *roster.Roster) []roster.Node {
+	nodes := r.Slots.ListOwners()
+	for _, n := range r.Ready {
+		nodes = appendIfMissing(nodes, n)
+	}
+	return nodes
+}
+
+func appendIfMissing(nodes []roster.Node, n roster.Node) []roster.Node {
+	if slices.ContainsFunc(nodes, func(other roster.Node) bool { return other.ID == n.ID }) {
+		return nodes
+	}
+	return append(nodes, n)
 }
 
 func handleClusterNodes(c *call, r *roster.Roster) error {
 	var out strings.Builder
-	writeLine := func(n roster.Node, slots string) {
+	for _, n := range appendIfMissing(listClusterNodes(r), r.Self) { // clients expect a line with "myself"
 		flags := "master"
 		if n.ID == r.Self.ID {
 			flags = "myself,master"
 		}
-		fmt.Fprintf(&out, "%s %s:%d@0 %s - 0 0 %d connected%s\n", formatNodeID(n), n.Host, n.Port, flags, r.Epoch, slots)
-	}
-	for i, n := range r.Ready {
-		first, last := r.FindSlotRange(i)
-		writeLine(n, fmt.Sprintf(" %d-%d", first, last))
-	}
-	if !slices.Contains(r.Ready, r.Self) { // clients expect a line with "myself"
-		writeLine(r.Self, "")
+		fmt.Fprintf(&out, "%s %s:%d@0 %s - 0 0 %d connected", formatNodeID(n), n.Host, n.Port, flags, r.Epoch)
+		for _, s := range r.Slots.ListRanges(n.ID) {
+			fmt.Fprintf(&out, " %d-%d", s.First, s.Last)
+		}
+		out.WriteByte('\n')
 	}
 	c.WriteVerbatim(out.String())
 	return nil
 }
 
 func handleClusterSlots(c *call, r *roster.Roster) error {
-	c.WriteArray(len(r.Ready))
-	for i, n := range r.Ready {
+	c.WriteArray(len(r.Slots))
+	for _, s := range r.Slots {
 		c.WriteArray(3)
-		c.writeSlotRange(r, i)
+		c.writeSlotRange(s)
 		c.WriteArray(4)
-		c.WriteText(n.Host)
-		c.WriteInt(int64(n.Port))
-		c.WriteText(formatNodeID(n))
+		c.WriteText(s.Owner.Host)
+		c.WriteInt(int64(s.Owner.Port))
+		c.WriteText(formatNodeID(s.Owner))
 		c.WriteMap(0)
 	}
 	return nil
 }
 
 func handleClusterShards(c *call, r *roster.Roster) error {
-	c.WriteArray(len(r.Ready))
-	for i, n := range r.Ready {
+	nodes := listClusterNodes(r)
+	c.WriteArray(len(nodes))
+	for _, n := range nodes {
 		c.WriteMap(2)
 		c.WriteText("slots")
-		c.WriteArray(2)
-		c.writeSlotRange(r, i)
+		ranges := r.Slots.ListRanges(n.ID)
+		c.WriteArray(2 * len(ranges))
+		for _, s := range ranges {
+			c.writeSlotRange(s)
+		}
 		c.WriteText("nodes")
 		c.WriteArray(1)
 		c.WriteMap(8)
@@ -164,10 +184,21 @@ func handleClusterShards(c *call, r *roster.Roster) error {
 	return nil
 }
 
-func (c *call) writeSlotRange(r *roster.Roster, i int) {
-	first, last := r.FindSlotRange(i)
-	c.WriteInt(int64(first))
-	c.WriteInt(int64(last))
+func (c *call) writeSlotRange(s roster.SlotRange) {
+	c.WriteInt(int64(s.First))
+	c.WriteInt(int64(s.Last))
+}
+
+// disconnectMovedSubscribers closes the connections that subscribe to a shard channel whose slot has left this node. A client
+// that subscribes again at the slot's new node would otherwise receive each message twice.
+//
+// Redis sends "sunsubscribe" instead, after which Redisson never subscribes again. All clients recover from a closed connection,
+// because they may subscribe at either node.
+func (s *Server) disconnectMovedSubscribers(before roster.Slots, r *roster.Roster) {
+	s.Hub.disconnectShardSubscribers(func(channel string) bool {
+		slot := ComputeSlot([]byte(channel))
+		return before.FindOwner(slot).ID == r.Self.ID && r.Slots.FindOwner(slot).ID != r.Self.ID
+	})
 }
 
 func (c *call) infoCluster() string {

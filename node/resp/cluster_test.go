@@ -38,14 +38,15 @@ func TestListingFailsIfClientMayNotKnowPrimary(t *testing.T) {
 	var before *roster.Roster
 	synctest.Test(t, func(t *testing.T) {
 		for i := range nodes {
-			nodes[i].tracker, nodes[i].peer = roster.NewTracker(roster.Node{ID: kv.NodeID(i + 1), Port: i + 1}, 1), &nodes[1-i]
+			self := roster.Node{ID: kv.NodeID(i + 1), Port: i + 1, Mode: string(ClusterMode)}
+			nodes[i].tracker, nodes[i].peer = roster.NewTracker(self, 1), &nodes[1-i]
 		}
 		for i := range nodes {
 			go nodes[i].tracker.Run(t.Context(), &nodes[i], func(*roster.Roster) {})
 		}
 		for healthy := range nodes {
 			before = nodes[0].tracker.Current()
-			nodes[0].tracker.RecordList(before, "")
+			nodes[0].tracker.RecordList(before, "", false)
 			nodes[healthy].isHealthy.Store(true)
 			nodes[1-healthy].isHealthy.Store(false)
 			time.Sleep(5 * time.Second)

@@ -220,6 +220,19 @@ func (h *Hub) setSubscribed(c *client, kind int, name string, subscribed bool) {
 	}
 }
 
+// disconnectShardSubscribers closes the connections that subscribe to one of the selected shard channels.
+func (h *Hub) disconnectShardSubscribers(selects func(channel string) bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for channel, clients := range h.subscribers[shardKind] {
+		if selects(channel) {
+			for c := range clients {
+				c.Abort()
+			}
+		}
+	}
+}
+
 // updateVisitor gives the hub a copy of the client's authorization state, so that pub/sub permissions follow
 // the client's latest token.
 func (h *Hub) updateVisitor(c *client) {
@@ -359,11 +372,16 @@ func decodeSubscriberCounts(b []byte) (subscriberCounts, error) {
 	return a, rd.Close()
 }
 
-// countClusterSubscribers returns the number of subscribers on all nodes for each channel or pattern that the
-// PUBSUB command selects. It counts only subscribers whose database the requesting client may read.
+// countClusterSubscribers returns the number of subscribers for each channel or pattern that the PUBSUB command selects. It
+// counts only subscribers whose database the requesting client may read. A cluster client adds up the counts of all nodes, and
+// so gets only those of this node.
 func (c *call) countClusterSubscribers() (map[string]int64, error) {
 	all := []subscriberCounts{c.server.Hub.countSubscribers(c.Args[1:])}
-	for _, b := range c.server.Messages.SubscriberCounts(c.Ctx, executor.Procedure{Args: c.Args[1:]}.Encode()) {
+	var others [][]byte
+	if !c.client.isClusterClient() {
+		others = c.server.Messages.SubscriberCounts(c.Ctx, executor.Procedure{Args: c.Args[1:]}.Encode())
+	}
+	for _, b := range others {
 		if err := c.client.reserveMemory(len(b)); err != nil {
 			return nil, err
 		}

@@ -177,7 +177,7 @@ func (c *call) awaitReadyNodes() (*roster.Roster, error) {
 	switch r := c.server.Roster.AwaitSettled(c.Ctx, discoveryWait); {
 	case r.Isolated:
 		return nil, c.server.unavailableError(reasonIsolated)
-	case len(r.Ready) == 0:
+	case len(r.Ready) == 0, c.server.Mode == ClusterMode && len(r.Slots) == 0:
 		return nil, c.server.unavailableError("no node is ready yet: try again, or see /readyz?verbose")
 	default:
 		return r, nil
@@ -195,6 +195,7 @@ func (s *Server) TrackNodes(ctx context.Context, cluster roster.Cluster) {
 		ports = append(ports, s.sentinel)
 	}
 	wasIsolated := false
+	var slots roster.Slots
 	s.Roster.Run(ctx, cluster, func(r *roster.Roster) {
 		if r.Isolated && !wasIsolated { // blocked clients and subscribers would otherwise wait here forever
 			s.Log.Warn("disconnecting Redis clients, because this node cannot reach a majority", zap.Int("clients", s.OpenConnections()))
@@ -203,6 +204,10 @@ func (s *Server) TrackNodes(ctx context.Context, cluster roster.Cluster) {
 			}
 		}
 		wasIsolated = r.Isolated
+		if r.Settled && !slices.Equal(slots, r.Slots) {
+			s.disconnectMovedSubscribers(slots, r)
+			slots = r.Slots
+		}
 		if r.Settled && s.Mode == StandaloneMode {
 			for _, port := range ports {
 				port.publishSentinelEvents(r)

@@ -22,7 +22,7 @@ var pubSubCommands = []command.Spec{
 			"In a script, PUBLISH returns 0 and the message is sent after the script's writes are stored.",
 	},
 	{
-		Name: "pubsub", Arity: -2, Summary: "Describes the subscriptions on all nodes.",
+		Name: "pubsub", Arity: -2, Summary: "Describes the subscriptions.",
 		Subcommands: []command.Spec{
 			{
 				Name: "channels", Syntax: "[pattern]", Arity: -2, Flags: command.PubSub, Run: onConnection(handlePubSubChannels),

@@ -9,16 +9,8 @@ import (
 	"github.com/starling-kv/starling/internal/base/wire"
 )
 
-// SlotCount is the number of hash slots in a Redis Cluster.
-const SlotCount = 16384
-
 // maxHistoryEntries limits the nodes and the clients of a [listHistory], which is part of every status message.
 const maxHistoryEntries = 512
-
-// FindSlotRange returns the first and last slot of r.Ready[i].
-func (r *Roster) FindSlotRange(i int) (first, last int) {
-	return i * SlotCount / len(r.Ready), (i+1)*SlotCount/len(r.Ready) - 1
-}
 
 // listHistory summarizes all lists of nodes that cluster clients were given, because a client may keep its list indefinitely.
 // Nodes merge each other's histories, so it lasts as long as any node runs. It is immutable.
@@ -36,19 +28,25 @@ type nodeHistory struct {
 type clientState byte
 
 const (
-	clientUnknown   clientState = iota
-	clientWarned                // it received an error that asks for a refresh
-	clientRefreshed             // it fetched a list after that error
+	clientUnknown    clientState = iota
+	clientWarned                 // it received an error that asks for a refresh
+	clientRefreshed              // it fetched a list after that error
+	clientKnowsSpare             // that list also had the node without slots
 )
 
 func (n Node) formatAddress() string { return net.JoinHostPort(n.Host, strconv.Itoa(n.Port)) }
 
-// summarizeList returns the history that consists of only r's list.
+// summarizeList returns the history that consists of only r's list. It omits the spare, which most clients do not query.
 func summarizeList(r *Roster) listHistory {
 	h := listHistory{nodes: make(map[string]nodeHistory, len(r.Ready))}
-	for i, n := range r.Ready {
-		first, last := r.FindSlotRange(i)
-		h.nodes[n.formatAddress()] = nodeHistory{first: first, last: last, isInAll: true}
+	for _, s := range r.Slots {
+		address := s.Owner.formatAddress()
+		n, ok := h.nodes[address]
+		if !ok {
+			n = nodeHistory{first: s.First, isInAll: true}
+		}
+		n.last = s.Last
+		h.nodes[address] = n
 	}
 	return h
 }
@@ -117,12 +115,15 @@ func readHistory(rd *wire.Reader) *listHistory {
 }
 
 // RecordList notes that a client receives r's list of nodes. The other nodes know this once the roster is settled.
-func (t *Tracker) RecordList(r *Roster, clientIP string) {
+func (t *Tracker) RecordList(r *Roster, clientIP string, includesSpare bool) {
 	added := summarizeList(r)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if r.Primary.ID == t.own.primary && t.history.clients[clientIP] == clientWarned {
+	if r.Primary.ID == t.own.primary && t.history.clients[clientIP] != clientUnknown {
 		added.clients = map[string]clientState{clientIP: clientRefreshed}
+		if includesSpare && !t.hasOldPeer() {
+			added.clients[clientIP] = clientKnowsSpare
+		}
 	}
 	t.announceHistory(added)
 }

@@ -15,7 +15,11 @@ func makeRoster(names string) *Roster {
 	for _, name := range names {
 		r.Ready = append(r.Ready, Node{ID: kv.NodeID(name), Host: string(name)})
 	}
-	r.Primary = r.Ready[0]
+	ready := make([]status, len(r.Ready))
+	for i, n := range r.Ready {
+		ready[i].node = n
+	}
+	r.Primary, r.Slots = r.Ready[0], divideSlots(ready)
 	return r
 }
 
@@ -66,20 +70,20 @@ func TestFullHistoryListsAllKeys(t *testing.T) {
 
 func TestOnlyFirstListWaitsForMissingNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		tracker := startNetwork(t, "m", "m").findTracker(1)
+		tracker := startNetwork(t, clusterMode, clusterMode).findTracker(1)
 		for _, want := range []time.Duration{time.Second, 0} {
 			start := time.Now()
 			if tracker.AwaitFormed(t.Context(), time.Second); time.Since(start) != want {
 				t.Errorf("waited %v, want %v", time.Since(start), want)
 			}
-			tracker.RecordList(tracker.Current(), "ip")
+			tracker.RecordList(tracker.Current(), "ip", false)
 		}
 	})
 }
 
 func TestNodesShareListsAndRefreshes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := startNetwork(t, "m", "m", "m")
+		w := startNetwork(t, clusterMode, clusterMode, clusterMode)
 		seed, other := w.findTracker(2), w.findTracker(3)
 		expectReply := func(want ListingReply) {
 			t.Helper()
@@ -89,12 +93,12 @@ func TestNodesShareListsAndRefreshes(t *testing.T) {
 			}
 		}
 		expectReply(ListNothing)
-		seed.RecordList(&Roster{Ready: []Node{other.Current().Self}}, "ip")
-		seed.RecordList(seed.Current(), "ip")
+		seed.RecordList(&Roster{Slots: divideSlots([]status{{node: other.Current().Self}})}, "ip", false)
+		seed.RecordList(seed.Current(), "ip", false)
 		expectReply(RequestRefresh)
 		other.RecordWarning("ip")
 		expectReply(ListAll)
-		seed.RecordList(seed.Current(), "ip")
+		seed.RecordList(seed.Current(), "ip", true)
 		expectReply(ListNothing)
 		w.unwell.Store(kv.NodeID(1), true)
 		w.expectAfter(time.Second, "23/2")

@@ -7,6 +7,8 @@
 // for cluster clients. A node that returns never displaces it. Clients thus move only once per failure, and a client whose
 // list of nodes predates the return still knows the primary.
 //
+// In cluster mode, the primary also assigns the hash slots, such that a restart looks like a failover in Redis Cluster: see planSlots.
+//
 // A roster only directs clients. Reads and writes stay correct if nodes disagree about it.
 package roster
 
@@ -36,9 +38,11 @@ type Roster struct {
 	Primary    Node   // zero if no node is ready
 	Epoch      uint64 // the highest rank of a ready node; it grows when a node becomes ready
 	Mismatched []Node // the reachable nodes whose Redis port has another mode, or none
+	Slots      Slots  // empty unless the mode is cluster; it can briefly name a node that has failed
 	// PrimaryEpoch is the rank of the primary, which is the Epoch at which it became ready.
 	PrimaryEpoch uint64
 	// Settled means that all reachable nodes know this node's status, and that all ready nodes name the same primary.
+	// In cluster mode, that primary also has slot 0.
 	Settled bool
 	// Isolated means that this node has lost contact with the majority. It is false while the node starts.
 	Isolated bool
@@ -61,6 +65,7 @@ type status struct {
 	isFull      bool // absent in release 0.5, whose full nodes are never ready
 
 	history *listHistory // nil in release 0.5
+	table   *slotTable   // nil in release 0.6
 }
 
 // maxText limits each string in a status.
@@ -75,6 +80,9 @@ func (s status) encode() []byte {
 	b = binary.AppendUvarint(b, uint64(s.node.SentinelPort))
 	if s.history != nil {
 		b = s.history.appendTo(b)
+	}
+	if s.table != nil {
+		b = s.table.appendTo(b)
 	}
 	return b
 }
@@ -93,5 +101,9 @@ func decodeStatus(from kv.NodeID, b []byte) (status, error) {
 	if rd.Len() > 0 {
 		s.history = readHistory(rd)
 	}
-	return s, rd.Err()
+	err := rd.Err()
+	if err == nil && rd.Len() > 0 {
+		s.table, err = readSlotTable(rd)
+	}
+	return s, err
 }

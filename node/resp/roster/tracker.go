@@ -48,6 +48,7 @@ type Tracker struct {
 	mu          sync.Mutex
 	own         status
 	history     listHistory
+	table       slotTable
 	peers       map[kv.NodeID]*peerState
 	highestRank uint64
 	isolated    bool
@@ -170,8 +171,8 @@ func (t *Tracker) exchangeWith(ctx context.Context, c Cluster, peer Peer, own st
 // The remaining methods require t.mu.
 
 func (t *Tracker) statusFor(p *peerState) status {
-	s, history := t.own, t.history
-	s.droppedRank, s.history = p.droppedRank, &history
+	s, history, table := t.own, t.history, t.table
+	s.droppedRank, s.history, s.table = p.droppedRank, &history, &table
 	return s
 }
 
@@ -186,8 +187,11 @@ func (t *Tracker) recordStatus(p *peerState, s status) {
 		}
 		t.history = t.history.mergeWith(added)
 	}
+	if s.table != nil && t.own.node.Mode == clusterMode && !t.hasOldPeer() && s.table.isNewerThan(t.table) {
+		t.table = *s.table
+	}
 	p.silence, p.hasReplied = 0, true
-	t.highestRank = max(t.highestRank, s.rank, s.droppedRank)
+	t.highestRank = max(t.highestRank, s.rank, s.droppedRank, t.table.epoch)
 	if t.own.rank != 0 && s.droppedRank == t.own.rank {
 		t.setRank(t.highestRank + 1)
 	}
@@ -273,16 +277,60 @@ func (t *Tracker) publishRoster() {
 		t.own.primary, t.history.clients = r.Primary.ID, nil
 		t.own.version++
 	}
-	r.Settled = len(ready) > 0 && t.isAgreed()
+	hasSlots := r.Self.Mode == clusterMode
+	if hasSlots && len(ready) > 0 {
+		t.updateSlots(ready)
+	}
+	r.Slots = t.table.slots
+	r.Settled = len(ready) > 0 && t.isPrimaryAgreed() && t.isStatusKnown() && (!hasSlots || r.Slots.FindOwner(0).ID == r.Primary.ID)
 	r.history, r.isForming = t.history, len(t.history.nodes) == 0 && len(ready) <= len(t.peers)
 	close(t.current.Swap(r).replaced)
 }
 
-// isAgreed reports whether all reachable peers know this node's status, and the ready ones name the same primary.
-func (t *Tracker) isAgreed() bool {
+// updateSlots adapts the table to the ready nodes, if this node decides about it.
+func (t *Tracker) updateSlots(ready []status) {
+	var next Slots
+	switch {
+	case t.hasOldPeer(): // a client that asks the nodes in turn would otherwise see the slots move back and forth
+		next = divideSlots(ready)
+	case t.own.primary != t.own.node.ID || !t.isPrimaryAgreed():
+		return
+	case len(t.history.nodes) == 0: // no client has a list yet, so the nodes of a starting cluster can get one range each
+		next = planSlots(nil, ready)
+	default:
+		next = planSlots(t.table.slots, ready)
+	}
+	if !slices.Equal(next, t.table.slots) {
+		t.table = slotTable{epoch: max(t.table.epoch, ready[0].rank), version: t.table.version + 1, slots: next}
+		t.own.version++
+	}
+}
+
+// hasOldPeer reports whether a node in cluster mode last ran release 0.6. One that is down counts too: the upgrade then ends
+// with the slots divided among the others, and the last node returns as the spare.
+func (t *Tracker) hasOldPeer() bool {
 	for _, p := range t.peers {
-		disagrees := p.status.rank != 0 && p.status.node.Mode == t.own.node.Mode && p.status.primary != t.own.primary
-		if p.isReachable() && (disagrees || p.acked != t.own.version) {
+		if p.status.node.Mode == clusterMode && p.status.table == nil {
+			return true
+		}
+	}
+	return false
+}
+
+// isPrimaryAgreed reports whether all reachable, ready peers name the same primary as this node.
+func (t *Tracker) isPrimaryAgreed() bool {
+	for _, p := range t.peers {
+		if s := p.status; p.isReachable() && s.rank != 0 && s.node.Mode == t.own.node.Mode && s.primary != t.own.primary {
+			return false
+		}
+	}
+	return true
+}
+
+// isStatusKnown reports whether all reachable peers have received this node's status.
+func (t *Tracker) isStatusKnown() bool {
+	for _, p := range t.peers {
+		if p.isReachable() && p.acked != t.own.version {
 			return false
 		}
 	}

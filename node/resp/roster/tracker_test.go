@@ -64,6 +64,11 @@ func (testNode) HasMajority(isReachable func(kv.NodeID) bool) bool {
 // startNetwork starts one node for each mode, in the order of their IDs.
 func startNetwork(t *testing.T, modes ...string) *testNetwork {
 	t.Helper()
+	return startWrappedNetwork(t, func(n testNode) Cluster { return n }, modes...)
+}
+
+func startWrappedNetwork(t *testing.T, wrap func(testNode) Cluster, modes ...string) *testNetwork {
+	t.Helper()
 	w := &testNetwork{t: t}
 	var running sync.WaitGroup
 	t.Cleanup(running.Wait)
@@ -71,7 +76,7 @@ func startNetwork(t *testing.T, modes ...string) *testNetwork {
 		id := kv.NodeID(i + 1)
 		tracker := NewTracker(Node{ID: id, Name: strconv.Itoa(i + 1), Mode: mode, Host: "host", Port: 6379 + i}, 1)
 		w.trackers.Store(id, tracker)
-		running.Go(func() { tracker.Run(t.Context(), testNode{w, id}, func(*Roster) {}) })
+		running.Go(func() { tracker.Run(t.Context(), wrap(testNode{w, id}), func(*Roster) {}) })
 		time.Sleep(time.Second + time.Millisecond)
 	}
 	return w
@@ -185,8 +190,13 @@ func TestStatusEncoding(t *testing.T) {
 	want.isFull, want.node.SentinelHost, want.node.SentinelPort = true, "s", 7
 	const added = "\x01\x01s\x07\x01\x01a\x02\x03\x01\x01\x01c\x02"
 	want.history = &listHistory{nodes: map[string]nodeHistory{"a": {2, 3, true}}, clients: map[string]clientState{"c": clientRefreshed}}
-	got, err := decodeStatus(9, []byte(encoded+added+"a later field"))
-	if !reflect.DeepEqual(got, want) || err != nil || string(want.encode()) != encoded+added {
+	if got, err := decodeStatus(9, []byte(encoded+added)); !reflect.DeepEqual(got, want) || err != nil {
+		t.Errorf("the status of release 0.6 decodes to %+v, %v", got, err)
+	}
+	const table = "\x01\x02\x01\xff\x7f\x03\x04\x05\x01h"
+	want.table = &slotTable{epoch: 1, version: 2, slots: Slots{{Last: SlotCount - 1, rank: 3, Owner: Node{ID: 4, Port: 5, Host: "h"}}}}
+	got, err := decodeStatus(9, []byte(encoded+added+table+"a later field"))
+	if !reflect.DeepEqual(got, want) || err != nil || string(want.encode()) != encoded+added+table {
 		t.Errorf("decoded %+v, %v; encoded %q", got, err, want.encode())
 	}
 	for n := range len(encoded) {
