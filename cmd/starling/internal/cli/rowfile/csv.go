@@ -212,6 +212,10 @@ func (p *csvParser) listNotes() []string {
 	if p.header.line > 1 {
 		notes = append(notes, fmt.Sprintf("the header is on line %d, and the lines above it were skipped", p.header.line))
 	}
+	if h := p.header; h.rivalLine > 0 {
+		notes = append(notes, fmt.Sprintf("line %d was taken as the header (%s), but line %d names the key field too: if that is the header, "+
+			"delete the imported keys and add --header-line %[3]d", h.line, quoteNames(h.names), h.rivalLine))
+	}
 	if p.header.isPadded {
 		notes = append(notes, "the header is padded with spaces, so the spaces around all cells were removed")
 	}

@@ -26,6 +26,7 @@ type header struct {
 	width     int      // the number of names that are not empty
 	isPadded  bool     // a name is surrounded by spaces, as in "id, name"
 	isLax     bool     // its quotes do not follow RFC 4180
+	rivalLine int      // the next line that names the key field too, or 0
 
 	// indexNames has generated names for the unnamed columns at the left, where pandas and R write their row labels.
 	indexNames []string
@@ -141,6 +142,9 @@ func findHeader(head []byte, o Options) (header, error) {
 		if h.line < found.line && h.separator == found.separator && h.width >= found.width && (!h.isLax || found.isLax) {
 			return header{}, fmt.Errorf("line %d looks like the header (%s), but %q appears only on line %d: "+
 				"correct --key-field, or add --header-line %[4]d", h.line, quoteNames(h.names), field, found.line)
+		}
+		if found.rivalLine == 0 && h.line > found.line && h.match > matchIndex {
+			found.rivalLine = h.line
 		}
 	}
 	return found, found.checkNames()

@@ -89,7 +89,10 @@ func TestKeysAndValues(t *testing.T) {
 }
 
 func TestAssumptionsAreReported(t *testing.T) {
-	for file, want := range map[string]string{"Title\nid,v\n1,2": "on line 2", "id, v\n1, 2": "spaces", "id,v\n1,2\nTotal,2": "line 3"} {
+	for file, want := range map[string]string{
+		"Title\nid,v\n1,2": "on line 2", "id, v\n1, 2": "spaces", "id,v\n1,2\nTotal,2": "line 3",
+		"Sorted by,id\nid,name\n1,Ann": "--header-line 2", "Sorted by,ID\n,\nid,name\n1,Ann": "--header-line 3",
+	} {
 		if _, notes, err := readAll(file, Options{}); len(notes) != 1 || !strings.Contains(notes[0], want) {
 			t.Errorf("%q: %q, %v, want %s", file, notes, err, want)
 		}
