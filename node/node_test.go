@@ -373,6 +373,29 @@ func TestTypedOperationsOnRealNodes(t *testing.T) {
 	}
 }
 
+// A value expires exactly at the time in the parameter expires, whichever node coordinates the write.
+func TestPutKeepsExpiryTime(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 3)
+	for name, properties := range map[string]string{"plain": `{"n": 1}`, "homed": `{"home": true}`} {
+		if r := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/buckets/"+name, nil, strings.NewReader(properties)); r.status/100 != 2 {
+			t.Fatalf("%d %s", r.status, r.body)
+		}
+		for i, n := range nodes {
+			url := fmt.Sprintf("%s/v1/kv/%s/k", n.ClientURL(), name)
+			want := time.Now().Add(time.Hour).UTC().Format("2006-01-02T15:04:05.000Z")
+			put := doRequest(t, http.MethodPut, url+"?overwrite=true&expires="+want, nil, strings.NewReader("v"))
+			if got := doRequest(t, http.MethodGet, url, nil, nil).header.Get("X-Starling-Expires"); got != want {
+				t.Errorf("%s, node %d: the value expires at %q, want %s; the write returned %d %s", name, i, got, want, put.status, put.body)
+			}
+			put = doRequest(t, http.MethodPut, url+"?overwrite=true&expires=2020-01-01T00:00:00Z", nil, strings.NewReader("v"))
+			if got := doRequest(t, http.MethodGet, url, nil, nil); put.status != http.StatusNoContent || got.status != http.StatusNotFound {
+				t.Errorf("%s, node %d: with a past time, the write returned %d and the read %d", name, i, put.status, got.status)
+			}
+		}
+	}
+}
+
 // Counters, collections and locks that are changed over HTTP on one node are visible on the others.
 func TestItemsOverHTTPOnRealNodes(t *testing.T) {
 	t.Parallel()

@@ -68,7 +68,7 @@ func TestDerivedTokenLimits(t *testing.T) {
 	if got := doRequest(t, "PUT", u.url+"/kv/b/a1", map[string]string{"Authorization": "Bearer " + u.token}, chunked); got.status != 413 {
 		t.Errorf("a chunked value: got %d %s", got.status, got.body)
 	}
-	for _, query := range []string{"w=1", "%77=all", "r=1", "n=1", "sloppy=true", "sync=false", "ttl=1h"} {
+	for _, query := range []string{"w=1", "%77=all", "r=1", "n=1", "sloppy=true", "sync=false", "ttl=1h", "expires=2001-01-01T00:00:00Z"} {
 		u.expect(403, "PUT", "/kv/b/a1?"+query, "v")
 		u.expect(403, "POST", "/batch?"+query, `{"requests": [{"get": "b/a"}]}`)
 	}

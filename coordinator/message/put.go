@@ -28,8 +28,8 @@ type Put struct {
 	// TTL is the value's time to live, from [MinTTL] to [MaxTTL] with millisecond precision, or zero for no
 	// expiry. Unless Expires is set, it starts when the coordinating replica assigns the write's dot.
 	TTL time.Duration
-	// Expires is when the TTL runs out, in Unix milliseconds of hybrid time, or zero. The node that routes a leaderless write
-	// sets it, so that all its attempts expire together.
+	// Expires is when the TTL runs out, in Unix milliseconds of hybrid time, or zero. Unless the client has chosen it, the
+	// node that routes a leaderless write sets it, so that all its attempts expire together.
 	Expires int64
 	// Token is the causal context: it identifies the values that the client has seen, which the write
 	// replaces. The zero Token replaces nothing.

@@ -18,7 +18,7 @@ import (
 // Route chooses the replicas of a leaderless write, has one of them coordinate it, and returns the reply. p must be validated, and ctx
 // must have a deadline.
 func (wr *Writer) Route(ctx context.Context, p message.Put) (message.PutResult, error) {
-	if p.TTL > 0 && len(p.Ops) == 0 && wr.pool.Clock.Runs() { // fix the time now, so that all attempts expire together
+	if p.TTL > 0 && p.Expires == 0 && len(p.Ops) == 0 && wr.pool.Clock.Runs() { // fix the time now, so that all attempts expire together
 		p.Expires = wr.pool.Clock.EndAfter(p.TTL)
 	}
 	r := &router{wr: wr, put: p, newID: p.FirstAttempt, need: p.W.Number()}

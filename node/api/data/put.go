@@ -1,8 +1,10 @@
 package data
 
 import (
+	"cmp"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/valyala/fasthttp"
 
@@ -22,8 +24,11 @@ func (s *Service) putKey(x *httpd.Exchange) error {
 	if err := c.checkExclusive(); err != nil {
 		return err
 	}
-	value, err := s.readValueBody(x, &c)
-	if err != nil {
+	put := coordinator.Put{ContentType: c.contentType, Meta: c.meta}
+	if put.TTL, put.Expires, err = s.chooseExpiry(&c.params); err != nil {
+		return err
+	}
+	if put.Value, err = s.readValueBody(x, &c); err != nil {
 		return err
 	}
 	if err := c.awaitAdmission(x); err != nil {
@@ -31,14 +36,30 @@ func (s *Service) putKey(x *httpd.Exchange) error {
 	}
 	defer x.Leave()
 	if c.params.exclusive {
-		return s.putExclusive(x, &c, value)
+		return s.putExclusive(x, &c, &put)
 	}
-	done, err := s.writeValue(x, &c, coordinator.Put{Value: value, ContentType: c.contentType, Meta: c.meta, TTL: c.params.ttl})
+	done, err := s.writeValue(x, &c, put)
 	if err != nil {
 		return err
 	}
 	c.respondWritten(x, done)
 	return nil
+}
+
+// chooseExpiry returns the fields TTL and Expires of a [coordinator.Put]. A time that has passed is valid, because a client
+// that keeps a value's expiry cannot prevent that.
+func (s *Service) chooseExpiry(p *keyParams) (ttl time.Duration, expires int64, err error) {
+	if p.expires.IsZero() {
+		return p.ttl, 0, nil
+	}
+	switch left := p.expires.Sub(s.Clock.Day()); {
+	case p.ttl != 0:
+		return 0, 0, httpd.BadRequest("parameters ttl and expires both set the expiry: remove one")
+	case left > coordinator.MaxTTL:
+		return 0, 0, httpd.BadRequest("parameter expires: give a time within the next 10 years")
+	default:
+		return max(left.Truncate(time.Millisecond), coordinator.MinTTL), s.Clock.EndAt(p.expires.UnixMilli()), nil
+	}
 }
 
 // readWriteBody reads the body of a write, and fails if it is longer than limit bytes.
@@ -146,13 +167,13 @@ func (c *call) addWriteHeaders(x *httpd.Exchange, acked, hinted []string) {
 
 // putExclusive handles a PUT with the query parameter exclusive=true. Such a write succeeds only if the key
 // has no value yet.
-func (s *Service) putExclusive(x *httpd.Exchange, c *call, value []byte) error {
+func (s *Service) putExclusive(x *httpd.Exchange, c *call, p *coordinator.Put) error {
 	if err := s.Buckets().CheckFeatures(c.key.Bucket, bucket.Locks); err != nil {
 		return err
 	}
-	op := coordinator.Op{Verb: coordinator.VerbSet, Value: value, ContentType: c.contentType, Meta: c.meta, Exclusive: true}
-	if c.params.ttl != 0 {
-		op.Ends = s.Clock.EndAfter(c.params.ttl)
+	op := coordinator.Op{Verb: coordinator.VerbSet, Value: p.Value, ContentType: p.ContentType, Meta: p.Meta, Exclusive: true}
+	if p.TTL != 0 {
+		op.Ends = cmp.Or(p.Expires, s.Clock.EndAfter(p.TTL))
 	}
 	x.Attempted = true
 	done, err := s.KV.Mutate(c.ctx, c.newMutation([]coordinator.Op{op}))

@@ -28,7 +28,7 @@ func (x *Exchange) applyTokenLimits() error {
 // refuseOverrides returns an error if the query chooses a quorum, the durability or a TTL. It allows r=quorum and w=quorum,
 // which the client libraries need for watches and offline sync. The handlers keep these from lowering a bucket's quorums.
 func refuseOverrides(query []byte) error {
-	for _, name := range []string{"r", "w", "sloppy", "sync", "ttl"} {
+	for _, name := range []string{"r", "w", "sloppy", "sync", "ttl", "expires"} {
 		value, found, err := parse.FindParam(query, name)
 		if err != nil {
 			return err

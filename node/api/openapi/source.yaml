@@ -86,6 +86,9 @@ paths:
           description: The value expires after this time, from 1 second to 10 years. A bare number means seconds.
           schema: Duration
           example: 30s
+        - name: expires
+          description: Replaces `ttl` with a time. Send the `X-Starling-Expires` of a read to keep the expiry.
+          schema: {type: string, format: date-time}
         - name: exclusive
           description: >-
             Writes only if the key has no value. Cannot be combined with a context, a condition or `overwrite`. To use the
@@ -1485,7 +1488,7 @@ components:
         rate: {type: integer, minimum: 0, maximum: 1000000, description: The most requests per second at each node.}
         max_value: {type: integer, minimum: 0, maximum: 4294967295, description: The most bytes in a written value.}
         byte_rate: {type: integer, minimum: 0, maximum: 4294967295, description: The most bytes per second at each node. 0 or at least 1024.}
-        no_overrides: {type: boolean, description: "Refuses requests that set `sloppy`, `sync`, `ttl`, or an `r` or `w` but `quorum`."}
+        no_overrides: {type: boolean, description: "Refuses requests that set `sloppy`, `sync`, an expiry, or an `r` or `w` but `quorum`."}
       examples: [{role: write, bucket: notes, prefix: ann/, ttl: 15m}]
     DerivedToken: {go: node/api/schema.DerivedToken}
     TokenList: {type: object, required: [tokens], properties: {tokens: {type: array, items: AccessToken}}}

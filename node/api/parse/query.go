@@ -118,6 +118,15 @@ func Timeout(v string) (time.Duration, error) {
 	return d, nil
 }
 
+// Expiry parses the time at which a value expires.
+func Expiry(v string) (time.Time, error) {
+	t, err := time.Parse(time.RFC3339, v)
+	if err != nil || t.Year() < 2000 {
+		return t, fmt.Errorf("%q: use a time such as 2030-01-31T12:00:00Z, as in the header X-Starling-Expires", v)
+	}
+	return t, nil
+}
+
 // TTL parses a time to live: a Go duration, or a whole number of seconds.
 func TTL(v string) (time.Duration, error) {
 	d, err := parseDuration(v, time.Second)
