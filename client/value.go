@@ -52,6 +52,19 @@ type Object struct {
 	ETag    string
 }
 
+// findExpiry returns when the last sibling expires, or the zero time if one of them never does.
+func (o Object) findExpiry() (last time.Time) {
+	for _, s := range o.Siblings {
+		if s.Expires.IsZero() {
+			return time.Time{}
+		}
+		if s.Expires.After(last) {
+			last = s.Expires
+		}
+	}
+	return last
+}
+
 // Summary describes a key without its data. It is the result of [Client.Head].
 type Summary struct {
 	Siblings int
@@ -167,17 +180,17 @@ func (c *Client) Put(ctx context.Context, key kv.Key, v Value, w Write) (Written
 	if err != nil && !IsNotFound(err) {
 		return Written{}, err
 	}
-	return c.sendPut(ctx, key, v, w)
+	return c.sendWrite(ctx, c.newPutRequest(key, v, w))
 }
 
-func (c *Client) sendPut(ctx context.Context, key kv.Key, v Value, w Write) (Written, error) {
+func (c *Client) newPutRequest(key kv.Key, v Value, w Write) request {
 	req := c.newWriteRequest("put", http.MethodPut, key, w)
 	req.body = v.Data
 	setHeader(req.header, "Content-Type", v.ContentType)
 	for name, value := range v.Meta {
 		req.header.Set(headerMeta+name, value)
 	}
-	return c.sendWrite(ctx, req)
+	return req
 }
 
 // Delete removes the values of key that w.Context covers. Without w.Context it reads the key itself and
@@ -198,7 +211,8 @@ func (c *Client) Delete(ctx context.Context, key kv.Key, w Write) (Written, erro
 // The check for concurrent writes is not a lock. Two concurrent updates may still leave siblings, which the
 // next call of change receives and should merge.
 //
-// The new value has only the content type and metadata that change returns, and the TTL that w sets.
+// The new value has only the content type and metadata that change returns, and the TTL that w sets. To keep
+// the old value's expiry, set [Write.KeepTTL].
 //
 // If change returns an error, Update stops and returns that error unchanged.
 func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Value, error), w Write) (Written, error) {
@@ -216,7 +230,12 @@ func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Va
 		if err != nil {
 			return Written{}, err
 		}
-		done, err := c.sendPut(ctx, key, v, w)
+		req := c.newPutRequest(key, v, w)
+		if at := o.findExpiry(); w.KeepTTL && !at.IsZero() {
+			req.query.Del("ttl")
+			req.query.Set("expires", at.UTC().Format(time.RFC3339Nano))
+		}
+		done, err := c.sendWrite(ctx, req)
 		if CodeOf(err) != kv.CodePrecondition || OutcomeOf(err) != kv.NotApplied || round == maxUpdateRounds {
 			return done, err
 		}
@@ -230,6 +249,9 @@ func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Va
 // no value, it returns the context of the missing key along with the not-found error. The argument op names
 // the operation in errors.
 func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write) (Write, error) {
+	if w.KeepTTL {
+		return w, &Error{Op: op, Key: key, Outcome: kv.NotApplied, Err: errors.New("KeepTTL applies only to Update: use that, or set TTL")}
+	}
 	if w.Context != "" || w.Blind || w.Overwrite || w.Exclusive || w.Items {
 		return w, nil
 	}

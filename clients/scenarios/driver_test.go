@@ -180,6 +180,7 @@ func (d *goDriver) useValue(ctx context.Context, s *step, key client.Key) (objec
 	case "delete":
 		return describeWritten(d.store.Delete(ctx, key, w))
 	case "update":
+		w.TTL = s.toTTL()
 		return describeWritten(d.store.Update(ctx, key, func(o client.Object) (_ client.Value, err error) {
 			if s.Rival != "" {
 				_, err = d.client.Put(ctx, key, client.Value{Data: []byte(s.Rival)}, client.Write{Blind: true})

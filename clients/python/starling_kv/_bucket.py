@@ -11,7 +11,7 @@ from ._options import DeleteOptions, Duration, GetOptions, ListOptions, PutOptio
 from ._properties import BucketInfo, Properties, encode_properties, parse_bucket
 from ._runners import Items, Resolve, Steps
 from ._transport import CONTEXT, LONG_TIMEOUT, Call, Reply, Transport, back_off
-from ._values import Entry, Event, Sibling, Storable, Value, Written, expand_value, format_value_headers, parse_entry, parse_read
+from ._values import Entry, Event, Sibling, Storable, Value, Written, expand_value, find_expiry, format_value_headers, parse_entry, parse_read
 
 _MAX_UPDATE_ROUNDS = 16
 
@@ -69,15 +69,18 @@ class BaseBucket(Handle[R]):
         """Read a key, and replace its siblings with the result of change. If another client wrote in between, start again.
 
         Unless the bucket is linearizable, concurrent updates can still leave siblings, which the next call of change should merge.
+        The new value has only the content type and metadata that change returns. It loses the old TTL, unless keep_ttl is set.
         """
-        rounds = 0
+        keep_ttl, rounds = options.pop("keep_ttl", False), 0
         while True:
             rounds += 1
             entry = parse_read(key, (yield from self._read_before_write(key, options)))
             value = expand_value((yield Resolve(change(list(entry.siblings)))))
             condition = {"if_match": entry.etag} if entry.siblings else {"if_none_match": "*"}
+            expires = find_expiry(entry) if keep_ttl else None
+            expiry = {"ttl": None, "expires": expires.isoformat()} if expires else {}
             try:
-                return (yield from self._write(key, value, {**options, **condition, "context": entry.context}))
+                return (yield from self._write(key, value, {**options, **condition, **expiry, "context": entry.context}))
             except StarlingError as error:
                 # After an unknown outcome, another round could apply the change twice.
                 if error.code != "precondition" or error.outcome != "not_applied" or rounds == _MAX_UPDATE_ROUNDS:

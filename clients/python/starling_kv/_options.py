@@ -46,10 +46,15 @@ class WriteOptions(_DurabilityOptions, total=False):
     """The ID of an earlier write that this one repeats. By default, the client generates an ID."""
 
 
-class UpdateOptions(_DurabilityOptions, total=False):
+class _ValueOptions(_DurabilityOptions, total=False):
     sloppy: bool
     ttl: Duration
     """The value's time to live, at least one second."""
+
+
+class UpdateOptions(_ValueOptions, total=False):
+    keep_ttl: bool
+    """Keeps the key's expiry time. The option ttl then applies only if the key has none. This needs Starling 0.7."""
 
 
 class _ReplaceOptions(WriteOptions, total=False):
@@ -63,7 +68,7 @@ class _ReplaceOptions(WriteOptions, total=False):
     """An ETag that the key must not have, or "*" for any value."""
 
 
-class PutOptions(_ReplaceOptions, UpdateOptions, total=False):
+class PutOptions(_ReplaceOptions, _ValueOptions, total=False):
     exclusive: bool
     """Fails with the code "precondition" if the key has a value. At most one of several concurrent exclusive writes succeeds."""
 

@@ -88,6 +88,12 @@ def expand_value(value: Storable) -> Value:
     return value if isinstance(value, Value) else Value(to_bytes(value))
 
 
+def find_expiry(entry: Entry) -> datetime | None:
+    """Return when the last sibling expires, or None if one of them never does."""
+    times = [sibling.expires for sibling in entry.siblings if sibling.expires]
+    return max(times, default=None) if len(times) == len(entry.siblings) else None
+
+
 def format_value_headers(value: Value) -> dict[str, str | None]:
     meta = {_META + name: text for name, text in value.meta.items()}
     return {"content-type": value.content_type, "content-encoding": value.content_encoding, **meta}

@@ -66,7 +66,7 @@ class Driver:
             case ["put"]:
                 return self.finish(bucket.put(key, convert_value(step), ttl=step.get("ttl"), **options))
             case ["update"]:
-                return self.finish(bucket.update(key, self.build_change(bucket, step)))
+                return self.finish(bucket.update(key, self.build_change(bucket, step), ttl=step.get("ttl"), **options))
             case ["expire"]:
                 return self.finish(bucket.expire(key, step.get("ttl")))
             case ["keys" | "entries"]:
@@ -100,7 +100,7 @@ class Driver:
 
 
 def convert_options(step: Step) -> Step:
-    options = {re.sub("([A-Z])", r"_\1", name).lower(): value for name, value in step.get("options", {}).items()}
+    options = {re.sub("([A-Z]+)", r"_\1", name).lower(): value for name, value in step.get("options", {}).items()}
     if options.pop("blind", False):
         options["context"] = None
     return options

@@ -11,7 +11,7 @@ import { type BucketInfo, encodeProperties, parseBucket, type Properties } from 
 import { backoffDelay, sleep } from "./time.js";
 import { LONG_TIMEOUT, type Reply, type Request, type Transport } from "./transport.js";
 import {
-  CONTEXT, type Entry, expandValue, formatValueHeaders, parseSibling, parseSiblings, parseVersion,
+  CONTEXT, type Entry, expandValue, findExpiry, formatValueHeaders, parseSibling, parseSiblings, parseVersion,
   type Sibling, type Value, type ValueJSON, type Written,
 } from "./values.js";
 
@@ -52,15 +52,19 @@ export class Bucket {
    * has never seen. To change a value based on its content, use `update`.
    */
   async put(key: string, value: Value, options: PutOptions = {}): Promise<Written> {
+    return this.#put(key, value, options);
+  }
+
+  /** With `expires`, the value expires at that time, and the option `ttl` is ignored. */
+  async #put(key: string, value: Value, options: PutOptions, expires?: Date): Promise<Written> {
     checkConditions(options);
     const full = expandValue(value);
     const { blind, exclusive, overwrite, ttl } = options;
     if (!("context" in options || blind || exclusive || overwrite)) {
       options = { ...options, context: parseVersion(await this.#readBeforeWrite(key, options, "*")).context };
     }
-    return this.#write(key, options, {
-      method: "PUT", body: toBytes(full.data), headers: formatValueHeaders(full), query: { exclusive, ttl: formatDuration(ttl) },
-    });
+    const query = expires ? { exclusive, expires: expires.toISOString() } : { exclusive, ttl: formatDuration(ttl) };
+    return this.#write(key, options, { method: "PUT", body: toBytes(full.data), headers: formatValueHeaders(full), query });
   }
 
   /** Deletes the values that `context` covers. Without one, it reads the key and deletes every value that it finds, if any. */
@@ -81,14 +85,18 @@ export class Bucket {
   /**
    * Reads a key, and replaces its siblings with the result of `change`. If another client wrote in between, it starts again.
    * Unless the bucket is linearizable, concurrent updates can still leave siblings, which the next call of `change` should merge.
+   * The new value has only the content type and metadata that `change` returns. It loses the old TTL, unless `keepTTL` is set.
    */
   async update(key: string, change: (siblings: Sibling[]) => Value | Promise<Value>, options: UpdateOptions = {}): Promise<Written> {
     for (let round = 1; ; round++) {
       const reply = await this.#readBeforeWrite(key, options);
       const { context, etag } = parseVersion(reply);
-      const value = await change(parseSiblings(reply));
+      const siblings = parseSiblings(reply);
+      const expires = options.keepTTL ? findExpiry(siblings) : undefined;
+      const value = await change(siblings);
+      const condition = reply.status === 404 ? { ifNoneMatch: "*" } : { ifMatch: etag };
       try {
-        return await this.put(key, value, { ...options, context, ...(reply.status === 404 ? { ifNoneMatch: "*" } : { ifMatch: etag }) });
+        return await this.#put(key, value, { ...options, context, ...condition }, expires);
       } catch (error) {
         // After an unknown outcome, another round could apply the change twice.
         const lostRace = error instanceof StarlingError && error.code === "precondition" && error.outcome === "not_applied";

@@ -91,7 +91,10 @@ export interface DeleteOptions extends ReplaceOptions {
   items?: boolean;
 }
 
-export type UpdateOptions = RequestOptions & Pick<PutOptions, "w" | "sync" | "sloppy" | "ttl">;
+export interface UpdateOptions extends RequestOptions, Pick<PutOptions, "w" | "sync" | "sloppy" | "ttl"> {
+  /** Keeps the key's expiry time. `ttl` then applies only if the key has none. This needs Starling 0.7. */
+  keepTTL?: boolean;
+}
 
 export interface ListOptions extends RequestOptions {
   prefix?: string;

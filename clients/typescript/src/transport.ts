@@ -24,7 +24,7 @@ const SESSION = "x-starling-session";
 
 // A browser silently resends a request if a reused connection breaks. The client then cannot promise that an attempt is the
 // first, nor conclude from a failure of the cluster that nothing was written.
-const inBrowser = "document" in globalThis || "importScripts" in globalThis;
+export const inBrowser = "document" in globalThis || "importScripts" in globalThis;
 
 /** A request that may be sent several times. */
 export interface Request {

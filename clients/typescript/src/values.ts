@@ -1,6 +1,6 @@
 import { decodeBytes, fromLatin1, parseTime, type Text, toBytes, toLatin1, toName } from "./encoding.js";
 import { badRequest } from "./errors.js";
-import type { Reply } from "./transport.js";
+import { inBrowser, type Reply } from "./transport.js";
 
 interface FullValue {
   data: string | Uint8Array;
@@ -20,7 +20,7 @@ export function json(data: unknown, meta?: Record<string, string>): Value {
 /** One value of a key. A key has several after concurrent writes. */
 export class Sibling {
   contentType?: string;
-  /** Set if `data` is compressed. When `get` finds a single value, fetch has already decompressed it. */
+  /** Set if `data` is compressed. When `get` finds a single value, fetch decompresses it if it knows the encoding. */
   contentEncoding?: string;
   /** The metadata, with names in lower case. */
   meta: Record<string, string> = {};
@@ -31,8 +31,14 @@ export class Sibling {
     Object.assign(this, fields);
   }
 
+  /** Decodes `data` as UTF-8. It throws if `data` is still compressed. */
   text(): string {
-    return new TextDecoder().decode(this.data);
+    try {
+      // Some programs store text with an encoding such as "utf-8", so the name alone proves nothing.
+      return new TextDecoder("utf-8", { fatal: Boolean(this.contentEncoding) }).decode(this.data);
+    } catch (cause) {
+      throw new TypeError(`the value is compressed with ${this.contentEncoding}: decompress its data first`, { cause });
+    }
   }
 
   json<T = unknown>(): T {
@@ -79,6 +85,12 @@ export function expandValue(value: Value): FullValue {
   return value;
 }
 
+/** Returns when the last sibling expires, or undefined if one of them never does. */
+export function findExpiry(siblings: Sibling[]): Date | undefined {
+  const last = Math.max(...siblings.map(({ expires }) => expires?.getTime() ?? Infinity));
+  return Number.isFinite(last) ? new Date(last) : undefined;
+}
+
 export function formatValueHeaders(value: FullValue): Record<string, string | undefined> {
   const meta = Object.entries(value.meta ?? {}).map(([name, text]) => [META + name, toLatin1(toBytes(String(text)))]);
   return { "content-type": value.contentType, "content-encoding": value.contentEncoding, ...Object.fromEntries(meta) };
@@ -97,6 +109,27 @@ export function parseSibling(value: ValueJSON): Sibling {
   return new Sibling(decodeBytes(value.data ?? ""), parseAttributes(value));
 }
 
+const ZSTD_SIGNATURE = [0x28, 0xb5, 0x2f, 0xfd];
+
+/**
+ * Returns the response's Content-Encoding if its body still has it. The header stays when fetch decompresses a body, and fetch
+ * does that only if it knows every coding in the list.
+ */
+function findRemainingEncoding({ headers, body }: Reply): string | undefined {
+  const encoding = headers.get("content-encoding") ?? "";
+  const codings = encoding.toLowerCase().split(/\s*,\s*/).filter((coding) => coding && coding !== "identity");
+  const hasStoredLength = headers.get("content-length") === String(body.length);
+  const isLeft = (coding: string): boolean => {
+    switch (coding) {
+      case "gzip": case "x-gzip": case "deflate": return false;
+      case "br": return inBrowser && hasStoredLength; // Some browsers decompress it only over HTTPS.
+      case "zstd": return codings.length > 1 ? hasStoredLength : ZSTD_SIGNATURE.every((byte, i) => body[i] === byte);
+      default: return true;
+    }
+  };
+  return codings.some(isLeft) ? encoding : undefined;
+}
+
 /** Returns the values in the response to a read of one key. */
 export function parseSiblings(reply: Reply): Sibling[] {
   if (reply.status === 300) {
@@ -107,6 +140,7 @@ export function parseSiblings(reply: Reply): Sibling[] {
   const meta = [...reply.headers].filter(([name]) => name.startsWith(META));
   return [new Sibling(reply.body, {
     contentType: reply.headers.get("content-type") ?? undefined,
+    contentEncoding: findRemainingEncoding(reply),
     meta: Object.fromEntries(meta.map(([name, text]) => [name.slice(META.length), toName(fromLatin1(text))])),
     modified: parseTime(reply.headers.get("last-modified")),
     expires: parseTime(reply.headers.get("x-starling-expires")),

@@ -1,6 +1,10 @@
 // These tests use a mock of fetch, for the cases that clients/scenarios cannot produce with a real cluster.
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
 import { test } from "node:test";
+import { brotliCompressSync, gzipSync } from "node:zlib";
 import { Client, type ClientOptions, type StarlingError } from "../src/index.js";
 import { detectSizeLimit } from "../src/proxies.js";
 
@@ -255,6 +259,31 @@ test("a watch reads a value with a false encoding in a batch", async () => {
   const [sibling] = (await events.next()).value.siblings;
   await events.return(undefined);
   assert.deepEqual([sibling.text(), sibling.contentEncoding, sibling.meta], ["v", "gzip", {}]);
+});
+
+test("a value that fetch has not decompressed says so, and has no text", async (t) => {
+  const zstd = Buffer.from("28b52ffd005809000076", "hex");
+  const stored: Record<string, Uint8Array> = { gzip: gzipSync("v"), br: brotliCompressSync("v"), "x-lz4": zstd, "utf-8": Buffer.from("v") };
+  const server = createServer(({ url }, response) => {
+    const encoding = url!.split("/").at(-1)!;
+    response.writeHead(200, { "x-starling-context": "c", "content-encoding": encoding }).end(stored[encoding]);
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+  const real = new Client(`127.0.0.1:${(server.address() as AddressInfo).port}`, { discovery: false }).bucket("b");
+  for (const [encoding, remaining] of [["gzip"], ["br"], ["utf-8", "utf-8"]]) {
+    const sibling = await real.getOne(encoding);
+    assert.deepEqual([sibling.text(), sibling.contentEncoding], ["v", remaining]);
+  }
+  // Only newer versions of Node decompress zstd, so a mock stands for each kind.
+  const readZstd = (body: BodyInit) => {
+    return connect(() => new Response(body, { headers: { "x-starling-context": "c", "content-encoding": "zstd" } })).bucket.getOne("k");
+  };
+  assert.equal((await readZstd("v")).contentEncoding, undefined);
+  for (const [sibling, encoding] of [[await readZstd(zstd), "zstd"], [await real.getOne("x-lz4"), "x-lz4"]] as const) {
+    assert.equal(sibling.contentEncoding, encoding);
+    assert.throws(() => sibling.json(), /compressed with/);
+  }
 });
 
 test("a proxy's hidden limit on bodies is distinguished from an outage", async () => {

@@ -64,7 +64,7 @@ async function perform(op: string, step: Step): Promise<object> {
         if (step.rival) await bucket.put(key, step.rival, { blind: true });
         step.rival = "";
         return [...sortValues(siblings), step.value].join("+");
-      });
+      }, { ...options, ttl });
     case "expire": return { hours: countHours(await bucket.expire(key, ttl ?? null)) };
     case "keys": return { result: await collect(bucket.keys(options)) };
     case "entries": return { result: (await collect(bucket.entries(options))).map(describeEntry) };
