@@ -37,12 +37,12 @@ var pubSubCommands = []command.Spec{
 				Summary: "Counts the subscribers of channels.",
 			},
 			{
-				Name: "shardchannels", Syntax: "[pattern]", Arity: -2, Flags: command.PubSub, Run: onConnection(handlePubSubChannels),
-				Summary: "Lists the shard channels that have subscribers.",
+				Name: "shardchannels", Syntax: "[pattern]", Arity: -2, Flags: command.PubSub, Since: release.V06,
+				Run: onConnection(handlePubSubChannels), Summary: "Lists the shard channels that have subscribers.",
 			},
 			{
-				Name: "shardnumsub", Syntax: "[channel [channel ...]]", Arity: -2, Flags: command.PubSub, Run: onConnection(handlePubSubNumSub),
-				Summary: "Counts the subscribers of shard channels.",
+				Name: "shardnumsub", Syntax: "[channel [channel ...]]", Arity: -2, Flags: command.PubSub, Since: release.V06,
+				Run: onConnection(handlePubSubNumSub), Summary: "Counts the subscribers of shard channels.",
 			},
 		},
 	},
@@ -64,7 +64,7 @@ var pubSubCommands = []command.Spec{
 		Run: onConnection(subscribeHandler(channelKind)), Summary: "Subscribes to channels.",
 	},
 	{
-		Name: "sunsubscribe", Syntax: "[channel [channel ...]]", Arity: -1, Flags: command.PubSub | command.NoScript,
+		Name: "sunsubscribe", Syntax: "[channel [channel ...]]", Arity: -1, Flags: command.PubSub | command.NoScript, Since: release.V06,
 		Run: onConnection(unsubscribeHandler(shardKind)), Summary: "Unsubscribes from shard channels.",
 	},
 	{

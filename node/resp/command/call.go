@@ -27,14 +27,6 @@ type Env struct {
 	OldestRelease func() release.Number
 }
 
-// CheckRelease refuses a command that some member does not know, because any member may become the home or have subscribers.
-func (e *Env) CheckRelease(cmd *Spec) error {
-	if cmd.Since == 0 || e.OldestRelease == nil || e.OldestRelease() >= cmd.Since {
-		return nil
-	}
-	return proto.Errorf("unknown command '%s': it needs release %v on all nodes, so finish the upgrade first", cmd.Name, cmd.Since)
-}
-
 // CursorStore reads and writes the ordinary values in which the positions of scans are kept.
 type CursorStore interface {
 	Query(ctx context.Context, l coordinator.Query) (coordinator.QueryResult, error)

@@ -30,10 +30,10 @@ var IntrospectionCommand = Spec{
 }
 
 func handleCommand(c *Call) error {
-	names := c.Env.Table.sortedNames()
-	c.WriteArray(len(names))
-	for _, n := range names {
-		c.writeCommandInfo(c.Env.Table.byName[n], n)
+	all := c.Env.listAccepted()
+	c.WriteArray(len(all))
+	for _, cmd := range all {
+		c.writeCommandInfo(cmd, cmd.Name)
 	}
 	return nil
 }
@@ -45,7 +45,7 @@ func handleCommandInfo(c *Call) error {
 	c.WriteArray(len(c.Args) - 2)
 	for _, name := range c.Args[2:] {
 		start := len(c.Buf)
-		if cmd := c.Env.Table.byName[Lower(name)]; cmd != nil {
+		if cmd := c.Env.FindAccepted([][]byte{name}); cmd != nil {
 			c.writeCommandInfo(cmd, cmd.Name)
 		} else {
 			c.WriteNullArray()
@@ -85,9 +85,10 @@ func (c *Call) writeCommandInfo(cmd *Spec, name string) {
 	c.writeStatusSet(c.Env.Table.aclCategories(cmd, name))
 	c.WriteArray(0)
 	c.WriteArray(0)
-	c.WriteArray(len(cmd.Subcommands))
-	for i := range cmd.Subcommands {
-		c.writeCommandInfo(&cmd.Subcommands[i], name+"|"+cmd.Subcommands[i].Name)
+	subcommands := c.Env.listAcceptedSubcommands(cmd)
+	c.WriteArray(len(subcommands))
+	for _, sub := range subcommands {
+		c.writeCommandInfo(sub, name+"|"+sub.Name)
 	}
 }
 
@@ -144,13 +145,12 @@ func HandleACLCat(c *Call) error {
 			members[of[1:]] = append(members[of[1:]], name)
 		}
 	}
-	for _, name := range c.Env.Table.sortedNames() {
-		cmd := c.Env.Table.byName[name]
+	for _, cmd := range c.Env.listAccepted() {
 		if len(cmd.Subcommands) == 0 {
-			add(cmd, name)
+			add(cmd, cmd.Name)
 		}
-		for i := range cmd.Subcommands {
-			add(&cmd.Subcommands[i], name+"|"+cmd.Subcommands[i].Name)
+		for _, sub := range c.Env.listAcceptedSubcommands(cmd) {
+			add(sub, cmd.Name+"|"+sub.Name)
 		}
 	}
 	if len(c.Args) == 2 {
@@ -166,47 +166,51 @@ func HandleACLCat(c *Call) error {
 }
 
 func handleCommandCount(c *Call) error {
-	c.WriteInt(int64(len(c.Env.Table.byName)))
+	c.WriteInt(int64(len(c.Env.listAccepted())))
 	return nil
 }
 
 func handleCommandList(c *Call) error {
-	wanted := func(string) bool { return true }
+	wanted := func(*Spec) bool { return true }
 	switch {
 	case len(c.Args) == 2:
 	case len(c.Args) != 5 || !c.IsOption(2, "FILTERBY"):
 		return proto.ErrSyntax
 	case c.IsOption(3, "PATTERN"):
-		wanted = func(name string) bool { return proto.Match(c.Args[4], []byte(name)) }
+		wanted = func(cmd *Spec) bool { return proto.Match(c.Args[4], []byte(cmd.Name)) }
 	case c.IsOption(3, "ACLCAT"):
 		of := "@" + Lower(c.Args[4])
-		wanted = func(name string) bool {
-			return slices.Contains(c.Env.Table.aclCategories(c.Env.Table.byName[name], name), of)
-		}
+		wanted = func(cmd *Spec) bool { return slices.Contains(c.Env.Table.aclCategories(cmd, cmd.Name), of) }
 	case c.IsOption(3, "MODULE"):
-		wanted = func(string) bool { return false }
+		wanted = func(*Spec) bool { return false }
 	default:
 		return proto.ErrSyntax
 	}
-	c.WriteTexts(slices.DeleteFunc(c.Env.Table.sortedNames(), func(name string) bool { return !wanted(name) }))
+	var names []string
+	for _, cmd := range c.Env.listAccepted() {
+		if wanted(cmd) {
+			names = append(names, cmd.Name)
+		}
+	}
+	c.WriteTexts(names)
 	return nil
 }
 
 func handleCommandDocs(c *Call) error {
-	names := c.Env.Table.sortedNames()
-	if len(c.Args) > 2 {
-		names = nil
-		for i := 2; i < len(c.Args); i++ {
-			if c.Env.Table.byName[Lower(c.Args[i])] != nil {
-				names = append(names, Lower(c.Args[i]))
-			}
+	var all []*Spec
+	if len(c.Args) == 2 {
+		all = c.Env.listAccepted()
+	}
+	for _, name := range c.Args[2:] {
+		if cmd := c.Env.FindAccepted([][]byte{name}); cmd != nil {
+			all = append(all, cmd)
 		}
 	}
-	c.WriteMap(len(names))
-	for _, n := range names {
+	c.WriteMap(len(all))
+	for _, cmd := range all {
 		start := len(c.Buf)
-		c.WriteText(n)
-		c.writeCommandDocs(c.Env.Table.byName[n], n)
+		c.WriteText(cmd.Name)
+		c.writeCommandDocs(cmd, cmd.Name)
 		if err := c.Reserve(len(c.Buf) - start); err != nil {
 			return err
 		}
@@ -218,12 +222,12 @@ func handleCommandDocs(c *Call) error {
 // types.
 func (c *Call) writeCommandDocs(cmd *Spec, name string) {
 	parent, _, _ := strings.Cut(name, "|")
-	args := splitSyntax(cmd.Syntax)
+	args, subcommands := splitSyntax(cmd.Syntax), c.Env.listAcceptedSubcommands(cmd)
 	parts := 2
 	if len(args) > 0 {
 		parts++
 	}
-	if len(cmd.Subcommands) > 0 {
+	if len(subcommands) > 0 {
 		parts++
 	}
 	c.WriteMap(parts)
@@ -238,13 +242,12 @@ func (c *Call) writeCommandDocs(cmd *Spec, name string) {
 			c.writeArgumentDocs(w)
 		}
 	}
-	if len(cmd.Subcommands) > 0 {
+	if len(subcommands) > 0 {
 		c.WriteText("subcommands")
-		c.WriteMap(len(cmd.Subcommands))
-		for i := range cmd.Subcommands {
-			full := name + "|" + cmd.Subcommands[i].Name
-			c.WriteText(full)
-			c.writeCommandDocs(&cmd.Subcommands[i], full)
+		c.WriteMap(len(subcommands))
+		for _, sub := range subcommands {
+			c.WriteText(name + "|" + sub.Name)
+			c.writeCommandDocs(sub, name+"|"+sub.Name)
 		}
 	}
 }
@@ -291,7 +294,7 @@ func splitSyntax(syntax string) (args []string) {
 
 func handleCommandGetKeys(c *Call) error {
 	args := c.Args[2:]
-	cmd := c.Env.Table.Find(args)
+	cmd := c.Env.FindAccepted(args)
 	if cmd == nil {
 		return proto.Errorf("Invalid command specified")
 	}
@@ -318,7 +321,7 @@ func handleHelp(c *Call) error {
 	parent := c.Env.Table.byName[Lower(c.Args[0])]
 	lines := make([]string, 1, 1+2*len(parent.Subcommands))
 	lines[0] = strings.ToUpper(parent.Name) + " <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"
-	for _, s := range parent.Subcommands {
+	for _, s := range c.Env.listAcceptedSubcommands(parent) {
 		lines = append(lines, strings.TrimSpace(strings.ToUpper(s.Name)+" "+s.Syntax), "    "+s.Summary)
 	}
 	c.WriteArray(len(lines))

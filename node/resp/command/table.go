@@ -1,7 +1,6 @@
 package command
 
 import (
-	"maps"
 	"slices"
 	"strconv"
 
@@ -21,7 +20,8 @@ type Spec struct {
 	// Differs describes how the command differs from Redis, as a sentence for docs/redis-reference.md.
 	Differs string
 	Run     func(*Call) error
-	// Since is the release that all nodes must run for the command to work, or 0.
+	// Since is the release that all nodes must run for the command to exist, or 0. Give it to all commands of a feature, including
+	// those that only describe it, because libraries use them as probes.
 	Since release.Number
 	// Blocking describes how the command blocks. It is nil for commands that never block.
 	Blocking *Blocking
@@ -188,9 +188,6 @@ func (c *Spec) findSubcommand(name []byte) *Spec {
 	}
 	return &c.Subcommands[i]
 }
-
-// sortedNames returns the names of all commands in alphabetical order.
-func (t *Table) sortedNames() []string { return slices.Sorted(maps.Keys(t.byName)) }
 
 // FullNames returns the name of each command and subcommand, such as "get" or "client|id".
 func (t *Table) FullNames() map[*Spec]string {

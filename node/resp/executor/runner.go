@@ -255,9 +255,6 @@ func (e *execution) runCommand(ctx context.Context, p Procedure) (reply []byte, 
 	c := e.newCall(ctx, p)
 	cmd, err := c.Lookup()
 	if err == nil {
-		err = e.env.CheckRelease(cmd)
-	}
-	if err == nil {
 		err = e.admitCommand(cmd)
 	}
 	if err == nil {
