@@ -159,6 +159,10 @@ var redisStatements = []statement{
 		examples: []example{"SORT @set ALPHA STORE @new#", "SORT_RO @set ALPHA"},
 	},
 	{
+		cost: perItem, traits: indexed, note: "With `BY nosort`, on a list or sorted set: the page costs as much as `LRANGE` or `ZRANGE`.",
+		examples: []example{"SORT @zset BY nosort LIMIT 20 10", "SORT_RO @zset BY nosort DESC LIMIT 0 9", "SORT @list BY nosort LIMIT 0 9"},
+	},
+	{
 		heading: "Strings", cost: constant, note: "For each key, plus the size of the values that are sent or returned.",
 		examples: []example{
 			"GET @word", "STRLEN @text", "MGET <~%>", "SET @word v", "SET @word v GET", "SETEX @word 9000 v", "PSETEX @word 9000000 v",

@@ -3,6 +3,7 @@ package datatypes
 import (
 	"cmp"
 	"errors"
+	"math"
 	"slices"
 	"strings"
 
@@ -86,14 +87,14 @@ func handleSort(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	entries, err := readSortEntries(c, c.Key(1))
-	if err == nil && !o.keepsOrder {
-		err = o.sortByWeight(c, entries)
-	}
+	page, err := o.readPage(c, c.Key(1))
 	if err != nil {
 		return err
 	}
-	values, err := o.selectValues(c, entries)
+	if o.descending {
+		slices.Reverse(page)
+	}
+	values, err := o.selectValues(c, page)
 	if err != nil {
 		return err
 	}
@@ -112,14 +113,62 @@ func handleSort(c *command.Call) error {
 	return nil
 }
 
+// readPage returns the entries that LIMIT selects, in ascending order.
+func (o *sortOptions) readPage(c *command.Call, key kv.Key) ([]sortEntry, error) {
+	if o.keepsOrder {
+		if page, err := o.readRange(c, key); !errors.Is(err, proto.ErrWrongType) {
+			return page, err
+		}
+	}
+	entries, err := readSortEntries(c, key)
+	if err == nil && !o.keepsOrder {
+		err = o.sortByWeight(c, entries)
+	}
+	first, end := o.findBounds(len(entries))
+	return entries[first:end], err
+}
+
+// findBounds returns the positions [first:end] that LIMIT selects among entries in ascending order.
+func (o *sortOptions) findBounds(length int) (first, end int) {
+	first, end = int(min(max(o.offset, 0), int64(length))), length
+	if o.count >= 0 {
+		end = first + int(min(o.count, int64(length-first)))
+	}
+	if o.descending {
+		return length - end, length - first
+	}
+	return first, end
+}
+
+// readRange is readPage for a list or sorted set that keeps its own order. It reads only the page.
+func (o *sortOptions) readRange(c *command.Call, key kv.Key) (page []sortEntry, err error) {
+	elements, err := queues.ReadListRange(c, key, o.findBounds)
+	if !errors.Is(err, proto.ErrWrongType) {
+		return newSortEntries(elements), err
+	}
+	members, err := selectByScore(c, key, kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: o.descending}, max(o.offset, 0), o.count)
+	for _, m := range members {
+		page = append(page, sortEntry{element: m.Name})
+	}
+	if o.descending {
+		slices.Reverse(page)
+	}
+	return page, err
+}
+
+func newSortEntries(elements [][]byte) []sortEntry {
+	entries := make([]sortEntry, len(elements))
+	for i, e := range elements {
+		entries[i].element = string(e)
+	}
+	return entries
+}
+
 // readSortEntries returns the elements of a list, set or sorted set in that collection's own order.
 func readSortEntries(c *command.Call, key kv.Key) (entries []sortEntry, err error) {
 	elements, err := queues.ReadList(c, key)
 	if !errors.Is(err, proto.ErrWrongType) {
-		for _, e := range elements {
-			entries = append(entries, sortEntry{element: string(e)})
-		}
-		return entries, err
+		return newSortEntries(elements), err
 	}
 	operands, err := openOperands(c, [][]byte{[]byte(key.Name)}, kv.ItemZSet, 0)
 	if err != nil {
@@ -155,14 +204,8 @@ func (o *sortOptions) sortByWeight(c *command.Call, entries []sortEntry) error {
 	return nil
 }
 
-// selectValues applies DESC, LIMIT and GET. A missing value is nil.
+// selectValues applies GET. A missing value is nil.
 func (o *sortOptions) selectValues(c *command.Call, entries []sortEntry) (values [][]byte, err error) {
-	if o.descending {
-		slices.Reverse(entries)
-	}
-	if entries = entries[min(max(o.offset, 0), int64(len(entries))):]; o.count >= 0 {
-		entries = entries[:min(o.count, int64(len(entries)))]
-	}
 	if len(o.gets) == 0 {
 		o.gets = []string{ownElement}
 	}

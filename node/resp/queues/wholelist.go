@@ -20,14 +20,20 @@ func CheckHomes(c *command.Call) error {
 
 // ReadList returns all elements of a list.
 func ReadList(c *command.Call, key kv.Key) ([][]byte, error) {
+	return ReadListRange(c, key, func(length int) (first, end int) { return 0, length })
+}
+
+// ReadListRange returns the elements [first:end] of a list. The function findBounds computes them from the list's length.
+func ReadListRange(c *command.Call, key kv.Key, findBounds func(length int) (first, end int)) ([][]byte, error) {
 	l, err := openChunkList(c, key, kv.ItemList)
 	if err != nil {
 		return nil, err
 	}
-	if err := c.Reserve(elementOverhead * l.Len()); err != nil {
+	first, end := findBounds(l.Len())
+	if err := c.Reserve(elementOverhead * (end - first)); err != nil {
 		return nil, err
 	}
-	return l.Range(0, l.Len())
+	return l.Range(first, end)
 }
 
 // ReplaceWithList deletes a key, and then stores the elements under it, if there are any.

@@ -44,3 +44,28 @@ func TestSortStaysWithinItsGroup(t *testing.T) {
 		t.Errorf("the blocked client received %s", got)
 	}
 }
+
+// A page of BY nosort has its own reads. The members' scores follow their names, so it must equal the page of ALPHA.
+func TestUnsortedPageMatchesSortedPage(t *testing.T) {
+	for _, db := range []string{"0", "8"} {
+		c, list, zset := connect(t), t.Name()+"list", t.Name()+"zset"
+		c.doLine("SELECT " + db)
+		c.do("DEL", list, zset)
+		names := longNames()
+		c.do(append([]string{"RPUSH", list}, names...)...)
+		for i, name := range names {
+			c.do("ZADD", zset, strconv.Itoa(i/6), name)
+		}
+		c.expect(t, "SORT "+zset+" BY nosort DESC LIMIT 0 2", `["z" "pz"]`)
+		const most = "9223372036854775807"
+		for _, limit := range []string{"0 -1", "0 0", "0 3", "-1 2", "2 7", "5 -1", "16 5", "17 1", "1 " + most, most + " " + most} {
+			for _, options := range []string{" LIMIT " + limit, " DESC LIMIT " + limit} {
+				for _, key := range []string{list, zset} {
+					if got, want := c.doLine("SORT "+key+" BY nosort"+options), c.doLine("SORT "+key+" ALPHA"+options); got != want {
+						t.Errorf("database %s, %s%s: got %.80s, want %.80s", db, key, options, got, want)
+					}
+				}
+			}
+		}
+	}
+}
