@@ -25,7 +25,9 @@ var transcripts = map[string]string{
 		a CLIENT TRACKING ON REDIRECT 0; a $track REDIRECT $id; a $track PREFIX a; a $track BCAST OPTIN; a $track OPTIN OPTOUT;
 		a $track BCAST PREFIX a PREFIX ab; a $track OPTIN; a $track OPTOUT; a $track BCAST; a CLIENT CACHING NO; a CLIENT CACHING X;
 		a CLIENT CACHING YES; a CLIENT TRACKINGINFO; a PING; a CLIENT TRACKINGINFO; a CLIENT TRACKING OFF; a $track BCAST PREFIX b;
-		a $track BCAST PREFIX a; a CLIENT TRACKINGINFO; a RESET; a CLIENT GETREDIR`,
+		a $track BCAST PREFIX a; a $track BCAST PREFIX cd PREFIX c; a $track BCAST PREFIX c PREFIX bc; a CLIENT TRACKINGINFO; a RESET;
+		a CLIENT GETREDIR`,
+	"pattern subscriber": `b PSUBSCRIBE __redis__:*; a $track; a GET ps; c SET ps 1; b <`,
 	"tracking": `b $listen; a $track; a MGET t1 t2; c SET t3 1; c SET t1 1; b <; c SET t1 2; c SADD t2 a; b <;
 		a EVAL return(redis.call('get',KEYS[1])) 1 t3; c DEL t3; b <; c SET t4 1 PX 1000; a TYPE t4; b <`,
 	"opt in": `b $listen; a $track OPTIN; a GET i1; a CLIENT CACHING YES; a MULTI; a PTTL i2; a GET i3; a EXEC; a GET i4;
@@ -38,6 +40,8 @@ var transcripts = map[string]string{
 	"sort": `a RPUSH l 3 10 -1.5 3 2; a ZADD z 1 3 2 10 2 2; a SADD s 2 10 3; a MSET w3 1 w10 0.5 w2 7; a HSET h2 f b; a HSET h3 f a;
 		a SORT l; a SORT l DESC LIMIT 1 2; a SORT l LIMIT -1 -1; a SORT l LIMIT 9 1; a SORT l LIMIT 0 0; a SORT_RO s ALPHA; a SORT z;
 		a SORT l BY no DESC LIMIT 1 3; a SORT z BY no DESC LIMIT 0 2; a SORT l BY w* GET # GET w* GET h*->f GET h* GET w*->f GET h*-> GET x;
+		a SORT z BY no LIMIT 1 -1 GET w*; a SORT z BY no LIMIT -1 1; a SORT z BY no LIMIT 9 1; a SORT z BY no LIMIT 0 0; a SORT w2 BY no;
+		a SORT h2 BY no LIMIT 0 0; a SORT none BY no LIMIT 0 1; a SORT l BY no LIMIT 3 9; a SORT l BY no DESC LIMIT 9 1;
 		a SORT s BY h*->f ALPHA; a SORT s BY h*->f; a SORT s BY none* DESC; a SORT w2; a SORT h2; a SORT none; a SORT l LIMIT 1;
 		a SORT l LIMIT x 1; a SORT_RO l STORE d; a SET d 1 EX 99; a SORT s BY no GET h*->f STORE d; a LRANGE d 0 -1; a TTL d;
 		a SORT none STORE d; a EXISTS d; a MULTI; a SORT s BY w*; a EXEC; a SORT l STORE l; a LRANGE l 0 -1;

@@ -63,6 +63,7 @@ type client struct {
 	visitor            access.Session
 	hubVisitor         access.Session // copy of the client's authorization state, for pub/sub delivery; guarded by Hub.mu
 	subscriptionBucket string         // bucket that was selected when the client last subscribed
+	isSubscriber       bool           // the client has a subscription of any kind; guarded by Hub.mu
 
 	// loading is the error for commands that arrived before the node had loaded the access tokens, or nil. It is
 	// decided once for each read, so that all checks of a command agree if loading ends meanwhile.

@@ -205,7 +205,7 @@ func (h *Hub) setSubscribed(c *client, kind int, name string, subscribed bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	all := h.subscribers[kind]
-	c.hubVisitor = c.visitor
+	c.hubVisitor, c.isSubscriber = c.visitor, c.subscriptionCount() > 0
 	if subscribed {
 		c.subscriptionBucket = c.bucket
 		if all[name] == nil {

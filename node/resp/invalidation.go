@@ -68,7 +68,7 @@ func (c *client) sendInvalidation(bucket string, names []string) {
 // enqueueInvalidation returns false if the client is disconnected. The caller must hold Hub.mu.
 func (c *client) enqueueInvalidation(names []string) bool {
 	r := proto.Reply{RESP3: c.info.Load().resp3}
-	if _, isSubscribed := c.server.Hub.subscribers[channelKind][invalidationChannel][c]; !r.RESP3 && !isSubscribed {
+	if !r.RESP3 && !c.isSubscriber { // as in Redis, any subscription will do, such as a pattern
 		return !c.isDropped() // the client would take a message for a reply
 	}
 	writeInvalidation(&r, names)

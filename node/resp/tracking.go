@@ -1,6 +1,7 @@
 package resp
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 
@@ -120,6 +121,7 @@ func (o *trackingOptions) mergePrefixes(current *clientTracking) error {
 		o.prefixes = []string{""}
 		return nil
 	}
+	added := len(o.prefixes)
 	if current != nil {
 		o.prefixes = append(o.prefixes, current.options.prefixes...)
 	}
@@ -127,11 +129,22 @@ func (o *trackingOptions) mergePrefixes(current *clientTracking) error {
 		return proto.Errorf("a connection can track at most %d prefixes of %d bytes in total: use fewer and shorter ones",
 			maxPrefixes, maxPrefixBytes)
 	}
+	for i, prefix := range o.prefixes[:added] {
+		err := cmp.Or(checkOverlap(prefix, o.prefixes[added:], "an existing"), checkOverlap(prefix, o.prefixes[i+1:added], "another provided"))
+		if err != nil {
+			return err
+		}
+	}
 	slices.Sort(o.prefixes)
-	for i := 1; i < len(o.prefixes); i++ {
-		if short, long := o.prefixes[i-1], o.prefixes[i]; strings.HasPrefix(long, short) {
-			return proto.Errorf("Prefix '%.128s' overlaps with another provided prefix '%.128s'. "+
-				"Prefixes for a single client must not overlap.", short, long)
+	return nil
+}
+
+// checkOverlap returns an error if a key can match both the prefix and one of the others, whose origin the error names.
+func checkOverlap(prefix string, others []string, origin string) error {
+	for _, other := range others {
+		if strings.HasPrefix(prefix, other) || strings.HasPrefix(other, prefix) {
+			return proto.Errorf("Prefix '%.128s' overlaps with %s prefix '%.128s'. Prefixes for a single client must not overlap.",
+				prefix, origin, other)
 		}
 	}
 	return nil

@@ -77,6 +77,22 @@ func TestHTTPWriteInvalidates(t *testing.T) {
 	c.expectInvalidation(t, "PUT", t.Name())
 }
 
+func TestAnySubscriptionReceivesInvalidations(t *testing.T) {
+	for _, subscribe := range []string{"SUBSCRIBE __redis__:invalidate", "PSUBSCRIBE __redis__:*", "SUBSCRIBE other", "SSUBSCRIBE other"} {
+		c, target, key := connect(t), connect(t), t.Name()+subscribe
+		c.expect(t, "CLIENT TRACKING ON REDIRECT "+target.doLine("CLIENT ID"), "OK")
+		target.doLine(subscribe)
+		c.do("GET", key)
+		connect(t).do("SET", key, "1")
+		_ = target.SetReadDeadline(time.Now().Add(10 * time.Second))
+		// A node may always invalidate everything instead.
+		if got := target.read(); !strings.HasPrefix(got, `["message" "__redis__:invalidate" `) {
+			t.Errorf("after %s, the client received %s", subscribe, got)
+		}
+		target.Close()
+	}
+}
+
 // A write that changes nothing shows that the invalidation does not wait for a replica's report.
 func TestOwnWriteInvalidatesWithItsReply(t *testing.T) {
 	c := connectTracking(t)
