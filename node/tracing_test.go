@@ -4,9 +4,12 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
+	"net"
 	"net/http"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -278,5 +281,64 @@ func TestTracesRespectTokens(t *testing.T) {
 		send(200, tokens["a b"], "GET", "/traces/"+id, "")
 		send(withOnlyA, tokens["a"], "GET", "/traces/"+id, "")
 		send(403, derived.Token, "GET", "/traces/"+id, "")
+	}
+}
+
+// recordingExporter samples every request. It keeps the latest tracestate, and queues the timelines.
+type recordingExporter struct {
+	state     atomic.Value
+	timelines chan *trace.Timeline
+}
+
+func (*recordingExporter) Stats() trace.ExportStats { return trace.ExportStats{} }
+
+func (e *recordingExporter) Sample(_, tracestate []byte) func(*trace.Timeline) {
+	e.state.Store(string(tracestate))
+	return func(t *trace.Timeline) { e.timelines <- t }
+}
+
+func TestExporterReceivesOutcomes(t *testing.T) {
+	e, cfg := &recordingExporter{timelines: make(chan *trace.Timeline, 100)}, testConfig(t, 0, 1, nil)
+	cfg.TraceExporter, cfg.Redis = e, resp.Settings{Listen: "127.0.0.1:0"}
+	n := startNode(t, cfg)
+	waitReady(t, n)
+
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, n.ClientURL()+"/v1/hash/b/k?field=hidden", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	req.Header["Tracestate"], req.Close = []string{"a=1", "b=2"}, true
+	res, err := http.DefaultClient.Do(req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	res.Body.Close()
+	if got := <-e.timelines; got.Scheme != "http" || got.Path != "/v1/hash/b/REDACTED" || e.state.Load() != "a=1,b=2" {
+		t.Errorf("got %+v, with the tracestate %q", got.Request, e.state.Load())
+	}
+
+	conn, err := net.Dial("tcp", n.RedisAddress())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	for _, step := range [][2]string{
+		{`SET k "a\r\n-ERR in a value"`, ""},
+		{"LPUSH k 1", "WRONGTYPE"},
+		{"XADD s 0-0 f v", "ERR"},
+		{`EVAL "return redis.call('lpush', KEYS[1], 1)" 1 k`, "WRONGTYPE"},
+		{`EVAL "return {err='BUSY with hidden'}" 1 k`, "BUSY"},
+		{`EVAL "return {err='hidden value'}" 1 k`, "ERR"},
+		{"MULTI\r\nGET k\r\nGET {k}none\r\nEXEC", ""},
+		{"MULTI\r\nGET k\r\nGET {k}none\r\nLPUSH k 1\r\nEXEC", "WRONGTYPE"},
+		{"LPUSH l 1\r\nLPUSH l 2", ""},
+		{"LPUSH l 1\r\nLPUSH k 1\r\nLPUSH k 2", "WRONGTYPE"},
+	} {
+		if _, err := io.WriteString(conn, step[0]+"\r\n"); err != nil {
+			t.Fatal(err)
+		}
+		if got := <-e.timelines; got.Error != step[1] {
+			t.Errorf("%q: the trace of %s has the error %q, want %q", step[0], got.Command, got.Error, step[1])
+		}
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli"
+	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/cmd/starling/internal/traceexport"
 	"github.com/starling-kv/starling/node"
 )
@@ -15,8 +16,9 @@ import (
 func main() { cli.Main(startExport) }
 
 // startExport is here so that no other package, or its tests, has to link OpenTelemetry's exporters.
-func startExport(ctx context.Context, cfg *node.Config, rate int, log *zap.Logger) (stop func()) {
-	e := traceexport.Start(ctx, traceexport.Options{Node: cfg.Name, Zone: cfg.Zone, Version: node.Version(), Rate: rate}, log.Named("otel"))
+func startExport(ctx context.Context, cfg *node.Config, s base.ExportSettings, log *zap.Logger) (stop func()) {
+	o := traceexport.Options{Node: cfg.Name, Zone: cfg.Zone, Version: node.Version(), Rate: s.Rate, OmitsKeys: s.OmitsKeys}
+	e := traceexport.Start(ctx, o, log.Named("otel"))
 	if e == nil {
 		return func() {}
 	}

@@ -67,6 +67,8 @@ var All = append([]Declaration{
 	{Name: "zone", Scope: Fixed, Command: "starling cluster set NODE --zone=VALUE"},
 	{Name: "weight", Scope: Fixed, Command: "starling cluster set NODE --weight=VALUE"},
 	{Name: "access", Scope: Fixed, Command: "starling access open or starling access close"},
+
+	{Name: "trace-export-keys", Scope: Local, Since: release.V07},
 }, declareLocal(
 	"config", "dir", "shutdown-delay",
 	"listen", "admin", "peer", "gossip", "advertise-host", "advertise-ports",

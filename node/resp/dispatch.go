@@ -23,14 +23,15 @@ func (c *client) runCommand(args [][]byte) {
 	cmd.Reply = &c.reply
 	c.recorder.Reset(c.began)
 	cmd.runAndReply()
-	cmd.finishTrace(cmd.err)
+	reply := c.reply.Buf[min(c.replyStart, len(c.reply.Buf)):]
+	cmd.finishTrace(cmd.findErrorCode(reply))
 	if cmd.kind == monitor.Untimed {
 		return
 	}
 	var counts monitor.Counts
 	counts[cmd.kind] = 1
 	took, isSlow := c.observeLatency(&counts)
-	cmd.counter.ObserveReply(args, c.reply.Buf[min(c.replyStart, len(c.reply.Buf)):], took)
+	cmd.counter.ObserveReply(args, reply, took)
 	if isSlow {
 		c.logSlow(cmd.Ctx, monitor.NewSlowEntry(c.server.table, args, queued), bucket, took)
 	}

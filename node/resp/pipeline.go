@@ -133,6 +133,7 @@ func (c *client) runPipelined(batch []parsedCommand) {
 		p.tryGets()
 		c.runLanes(calls)
 	})
+	errorCode := "" // of the first command that has failed
 	for i := range calls {
 		if calls[i].value != nil {
 			writeValue(&c.reply, calls[i].value)
@@ -140,11 +141,14 @@ func (c *client) runPipelined(batch []parsedCommand) {
 		}
 		if calls[i].postponed || calls[i].needsFlush() {
 			c.retryAfterFlush(&calls[i])
+			errorCode = cmp.Or(errorCode, calls[i].findErrorCode(c.reply.Buf))
 			continue
 		}
 		c.server.Stats.CountError(calls[i].Buf)
+		errorCode = cmp.Or(errorCode, calls[i].findErrorCode(calls[i].Buf))
 		c.reply.Buf = append(c.reply.Buf, calls[i].Buf...)
 	}
+	calls[0].finishTrace(errorCode)
 	c.observePipeline(calls)
 }
 

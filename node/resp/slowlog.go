@@ -27,18 +27,13 @@ func (c *client) observeLatency(commands *monitor.Counts) (took time.Duration, i
 func (c *client) observePipeline(calls []call) {
 	var counts monitor.Counts
 	var last *call
-	var failure error
 	for i := range calls {
 		one := &calls[i]
 		counts[one.kind]++
-		if one.err != nil {
-			failure = one.err
-		}
 		if one.kind != monitor.Untimed && (last == nil || one.finished > last.finished) {
 			last = one
 		}
 	}
-	calls[0].finishTrace(failure)
 	took, isSlow := c.observeLatency(&counts)
 	share := took / time.Duration(len(calls)) // the times in INFO add up to the time that clients have waited
 	for i := range calls {

@@ -1,8 +1,6 @@
 package resp
 
 import (
-	"bytes"
-
 	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/node/resp/monitor"
@@ -42,16 +40,24 @@ func (c *client) samplePipeline(calls []call) {
 	}
 }
 
-// finishTrace ends the command's trace, if it has one. It keeps only an error's prefix, such as TIMEOUT.
-func (c *call) finishTrace(err error) {
-	if c.Ctx == c.client.ctx {
-		return
+// isTraced reports whether the command has a trace, which it may share with others.
+func (c *call) isTraced() bool { return c.Ctx != c.client.ctx }
+
+// findErrorCode returns the code by which the command's reply fails its trace, such as TIMEOUT, or "". It examines the reply
+// because errors at the key's home arrive already encoded. A transaction fails with the first of its commands that does.
+func (c *call) findErrorCode(reply []byte) string {
+	if !c.isTraced() {
+		return ""
 	}
-	var code []byte
-	if err != nil {
-		var reply proto.Reply
-		reply.WriteError(err)
-		code, _, _ = bytes.Cut(bytes.TrimSpace(reply.Buf[1:]), []byte(" "))
+	if c.IsOption(0, "EXEC") {
+		reply = proto.FindError(reply)
 	}
-	trace.From(c.Ctx).Finish(0, string(code))
+	return proto.ErrorCode(reply)
+}
+
+// finishTrace ends the command's trace, if it has one.
+func (c *call) finishTrace(errorCode string) {
+	if c.isTraced() {
+		trace.From(c.Ctx).Finish(0, errorCode)
+	}
 }

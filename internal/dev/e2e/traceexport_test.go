@@ -18,6 +18,13 @@ import (
 // Only package main connects the exporter to a node, so this test needs the real binary.
 func TestNodeExportsTraces(t *testing.T) {
 	t.Parallel()
+	for _, keys := range []string{"on", "off"} {
+		t.Run("keys "+keys, func(t *testing.T) { checkTraceExport(t, keys) })
+	}
+}
+
+func checkTraceExport(t *testing.T, keys string) {
+	t.Helper()
 	var mu sync.Mutex
 	var received strings.Builder // Protocol Buffers hold IDs and strings verbatim
 	collector := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -31,7 +38,7 @@ func TestNodeExportsTraces(t *testing.T) {
 	cluster.Prefix = func(int) []string {
 		return []string{"env", "-i", "OTEL_EXPORTER_OTLP_ENDPOINT=" + collector.URL, "OTEL_BSP_SCHEDULE_DELAY=20"}
 	}
-	n := cluster.StartFounders()[0]
+	n := cluster.StartFounders("--trace-export-keys=" + keys)[0]
 
 	const traceID, value = "the caller's ID.", "a-private-value"
 	req, err := http.NewRequest(http.MethodPut, n.URL+"/v1/kv/carts/ann", strings.NewReader(value))
@@ -58,14 +65,17 @@ func TestNodeExportsTraces(t *testing.T) {
 	}
 	defer redis.Close()
 	for _, step := range []struct{ commands, exported string }{
-		{"LPUSH jobs " + value, "LPUSH"}, {"INCR jobs", "WRONGTYPE"}, {"GET a\r\nGET b\r\nGET c", "PIPELINE"},
+		{"LPUSH jobs " + value, "LPUSH"}, {"XADD jobs * a b", "WRONGTYPE"}, {"GET a\r\nGET b\r\nGET c", "PIPELINE"},
 	} {
 		if _, err := io.WriteString(redis, step.commands+"\r\n"); err != nil {
 			t.Fatal(err)
 		}
 		clustertest.Await(t, step.exported+" is exported", func() bool { return hasReceived(step.exported) })
 	}
-	for text, want := range map[string]bool{traceID: true, "PUT /kv/": true, "GET /kv/": true, "sync": true, value: false} {
+	for text, want := range map[string]bool{
+		traceID: true, "PUT /kv/": true, "GET /kv/": true, "sync": true, "url.scheme": true, value: false,
+		"carts/ann": false, "starling.key": keys == "on", "jobs": keys == "on",
+	} {
 		if hasReceived(text) != want {
 			t.Errorf("the spans contain %q: %t, want %t", text, !want, want)
 		}

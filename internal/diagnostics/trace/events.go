@@ -266,11 +266,23 @@ func DescribeError(err error) string {
 	case isKnown:
 		return string(known.Code)
 	case errors.Is(err, context.DeadlineExceeded):
-		return "no reply before the deadline"
+		return errorDeadline
 	case errors.Is(err, context.Canceled):
-		return "no reply before the request ended"
+		return errorCanceled
 	}
 	return shortenText(err.Error())
+}
+
+// The errors of events that have ended without a reply.
+const (
+	errorDeadline = "no reply before the deadline"
+	errorCanceled = "no reply before the request ended"
+)
+
+// MayNameKey reports whether a result of [DescribeError] is free text, which may quote a key.
+func MayNameKey(errorText string) bool {
+	isCode := !strings.ContainsFunc(errorText, func(r rune) bool { return r != '_' && (r < 'a' || r > 'z') })
+	return !isCode && errorText != errorDeadline && errorText != errorCanceled
 }
 
 // shortenText returns a copy of text, cut to maxTextBytes.

@@ -32,6 +32,10 @@ type Request struct {
 	Bucket      string        `json:"bucket,omitempty"`
 	Key         jsontext.Text `json:"key,omitempty"`
 	Traceparent string        `json:"traceparent,omitempty"`
+
+	// Scheme and Path are those of an HTTP request's URL, without the key. Only an [Exporter] receives them.
+	Scheme string `json:"-"`
+	Path   string `json:"-"`
 }
 
 // Node describes a node, as seen from the one that received the request.

@@ -164,7 +164,7 @@ func AccessError(err error) error {
 // isSecure reports whether the connection is safe from eavesdropping: it uses TLS, was forwarded by another
 // node, or stays on this machine.
 func (c *conn) isSecure() bool {
-	if _, encrypted := c.Conn.(interface{ ConnectionState() tls.ConnectionState }); encrypted || c.forwarded {
+	if c.usesTLS() || c.forwarded {
 		return true
 	}
 	from, ok := c.RemoteAddr().(*net.TCPAddr)
@@ -174,6 +174,11 @@ func (c *conn) isSecure() bool {
 	// If the source and destination IP addresses are equal, the client is on this machine.
 	to, ok := c.LocalAddr().(*net.TCPAddr)
 	return ok && to.IP.Equal(from.IP)
+}
+
+func (c *conn) usesTLS() bool {
+	_, encrypted := c.Conn.(interface{ ConnectionState() tls.ConnectionState })
+	return encrypted
 }
 
 // Visitor returns the client's identity, for handlers that check access to individual buckets.

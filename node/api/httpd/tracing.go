@@ -55,7 +55,7 @@ func (s *Server) startTrace(x *Exchange) error {
 	if (!isRequested && s.tracer.Exporter == nil) || !slices.Contains(keyRoutes, x.Route) {
 		return nil
 	}
-	parent, state := x.Header.Peek(HeaderTraceparent), x.Header.Peek(HeaderTracestate)
+	parent, state := x.Header.Peek(HeaderTraceparent), x.readTracestate()
 	if x.conn.visitor.HasDerivedToken() && !s.gate.AllowsAll(access.Any) {
 		if isRequested {
 			return x.AuditRefusal(errEndUserTrace)
@@ -66,11 +66,37 @@ func (s *Server) startTrace(x *Exchange) error {
 	if export == nil && !isRequested {
 		return nil
 	}
-	x.recording = s.newRecording(s.tracer.Start(x.describeRequest(), x.Began, export))
+	req := x.describeRequest()
+	if req.Scheme, req.Path = "http", x.redactPath(req.Bucket); x.conn.usesTLS() {
+		req.Scheme = "https"
+	}
+	x.recording = s.newRecording(s.tracer.Start(req, x.Began, export))
 	if x.recording.isRequested = isRequested; isRequested {
 		s.tracer.Keep(x.recording.recorder)
 	}
 	return nil
+}
+
+// redactPath returns the request's path without its key. Operators who have their collector delete the key's own attribute
+// would otherwise still store the key.
+func (x *Exchange) redactPath(bucket string) string {
+	path := x.Route + bucket
+	if x.IsV1 {
+		path = parse.V1 + path
+	}
+	if string(x.Path) != bucket {
+		path += "/REDACTED"
+	}
+	return path
+}
+
+// readTracestate joins the request's tracestate headers, which a proxy may have split. It allocates only if there are several.
+func (x *Exchange) readTracestate() []byte {
+	all := x.Header.PeekAll(HeaderTracestate)
+	if len(all) == 1 {
+		return all[0]
+	}
+	return bytes.Join(all, []byte(","))
 }
 
 // asksForTrace reports whether a query has trace=true. It decodes the query, which allocates, only if that is likely.

@@ -186,6 +186,38 @@ func EncodeError(err error) []byte {
 // IsError reports whether an encoded reply is an error.
 func IsError(reply []byte) bool { return bytes.HasPrefix(reply, []byte("-")) }
 
+// ErrorCode returns the first word of an encoded error reply, or "" for any other reply. A script can reply with any text,
+// including a client's data, so the result is ERR unless the word is short and in capital letters.
+func ErrorCode(reply []byte) string {
+	if !IsError(reply) {
+		return ""
+	}
+	const maxCodeBytes = 20
+	code := reply[1:max(1, bytes.IndexAny(reply, " \r"))]
+	if len(code) == 0 || len(code) > maxCodeBytes || bytes.ContainsFunc(code, func(r rune) bool { return r < 'A' || r > 'Z' }) {
+		return "ERR"
+	}
+	return string(code)
+}
+
+// FindError returns an encoded reply from its first error on, at any depth, or nil if it contains no error.
+func FindError(reply []byte) []byte {
+	for len(reply) > 0 {
+		if IsError(reply) {
+			return reply
+		}
+		kind := reply[0]
+		header, rest, _ := bytes.Cut(reply[1:], []byte("\r\n"))
+		if reply = rest; kind != '$' && kind != '=' { // only strings have bytes after their header
+			continue
+		}
+		if size, err := ParseInteger(header); err == nil && size >= 0 {
+			reply = reply[min(size+2, int64(len(reply))):]
+		}
+	}
+	return nil
+}
+
 // IsWrongType reports whether an encoded reply is a WRONGTYPE error.
 func IsWrongType(reply []byte) bool { return bytes.HasPrefix(reply, []byte("-WRONGTYPE")) }
 

@@ -32,11 +32,14 @@ type Options struct {
 	// Rate limits the traces per second. It applies separately to requests with and without a traceparent, so that other
 	// traffic cannot crowd out the spans that callers expect.
 	Rate int
+	// OmitsKeys leaves the names of keys out of the spans.
+	OmitsKeys bool
 }
 
 // Exporter implements [trace.CountingExporter].
 type Exporter struct {
 	sampler                sampler
+	omitsKeys              bool
 	childLimit, rootLimit  *rate.Limiter
 	queueFull, rateLimited atomic.Uint64
 
@@ -73,14 +76,14 @@ func Start(ctx context.Context, o Options, log *zap.Logger) *Exporter {
 		return nil
 	}
 	e := &Exporter{
-		sampler: s.sampler, sender: out, queue: make(chan queuedTrace, maxQueued), closing: make(chan struct{}),
+		sampler: s.sampler, omitsKeys: o.OmitsKeys, sender: out, queue: make(chan queuedTrace, maxQueued), closing: make(chan struct{}),
 		childLimit: rate.NewLimiter(rate.Limit(o.Rate), o.Rate), rootLimit: rate.NewLimiter(rate.Limit(o.Rate), o.Rate),
 		// Unless it blocks, the SDK drops single spans, and does not say how many.
 		provider: sdktrace.NewTracerProvider(sdktrace.WithBatcher(out, sdktrace.WithBlocking()),
 			sdktrace.WithSampler(sdktrace.AlwaysSample()), sdktrace.WithResource(describeNode(ctx, o))),
 	}
 	e.converter.Go(func() { e.convertQueued(context.WithoutCancel(ctx)) })
-	log.Info("exporting traces", zap.String("collector", s.host), zap.String("protocol", s.protocol), zap.Int("rate", o.Rate))
+	log.Info("exporting traces", zap.String("collector", s.endpoint.Host), zap.String("protocol", s.protocol), zap.Int("rate", o.Rate))
 	return e
 }
 
@@ -136,6 +139,9 @@ func (e *Exporter) convertQueued(ctx context.Context) {
 	for {
 		select {
 		case q := <-e.queue:
+			if e.omitsKeys {
+				q.timeline = removeKeys(q.timeline)
+			}
 			emitSpans(oteltrace.ContextWithSpanContext(ctx, q.parent), tracer, q.timeline)
 		case <-e.closing:
 			if len(e.queue) == 0 {

@@ -36,7 +36,7 @@ var sampledParent = []byte("00-" + callerTrace + "-" + callerSpan + "-01")
 
 // forwardedWrite has seven spans.
 var forwardedWrite = &trace.Timeline{
-	Request: trace.Request{Protocol: "http", Command: "PUT /kv/", Bucket: "carts", Key: "ann\xff"},
+	Request: trace.Request{Protocol: "http", Command: "PUT /kv/", Bucket: "carts", Key: "ann\xff", Scheme: "https", Path: "/kv/carts"},
 	Node:    "n1", Start: time.Unix(0, 0), Microseconds: 900, Status: 504, Error: "timeout",
 	Summary: trace.Summary{WaitedFor: trace.LongestWait{Stage: "replica", Node: "n3"}},
 	Events: []trace.Event{
@@ -156,7 +156,8 @@ func TestSpansJoinTheCallersTrace(t *testing.T) {
 			spans := all.GetScopeSpans()[0].GetSpans()
 			slices.Reverse(spans)
 			checkAttributes(t, all.GetResource().GetAttributes(), "service.name=kv", "service.instance.id=n1", "team=shop")
-			checkAttributes(t, spans[0].GetAttributes(), "db.namespace=carts", "starling.key=ann\uFFFD", "starling.waited_for.node=n3")
+			checkAttributes(t, spans[0].GetAttributes(), "db.namespace=carts", "starling.key=ann\uFFFD", "starling.waited_for.node=n3",
+				"http.request.method=PUT", "http.route=/kv/", "url.scheme=https", "url.path=/kv/carts", "error.type=timeout")
 			names := map[string]string{callerSpan: "caller"}
 			var got strings.Builder
 			for _, s := range spans {
@@ -241,6 +242,8 @@ func TestVariablesAreHonoredOrReported(t *testing.T) {
 		{"TRACES_EXPORTER=zipkin", false, "use otlp"},
 		{"TRACES_EXPORTER=console,otlp", true, "console"},
 		{"EXPORTER_OTLP_TRACES_ENDPOINT=user:secret@", false, "TRACES_ENDPOINT"},
+		{"EXPORTER_OTLP_INSECURE=false", true, "INSECURE=false is ignored"},
+		{"EXPORTER_OTLP_INSECURE=true", true, ""},
 		{"EXPORTER_OTLP_TRACES_PROTOCOL=thrift", false, "thrift"},
 		{"EXPORTER_OTLP_PROTOCOL=http/json", true, "sends http/protobuf"},
 		{"EXPORTER_OTLP_HEADERS=secret", true, "parse headers"},
@@ -264,5 +267,41 @@ func TestVariablesAreHonoredOrReported(t *testing.T) {
 				t.Errorf("exports: %t, warnings: %s", e != nil, logged)
 			}
 		})
+	}
+}
+
+// A step's error is free text, which can quote any key of the request.
+func TestKeysCanBeLeftOut(t *testing.T) {
+	c := startCollector(t, protocolHTTP)
+	t.Setenv("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "3")
+	e := Start(t.Context(), Options{Rate: 1, OmitsKeys: true}, zap.NewNop())
+	defer e.Close()
+	e.Sample(nil, nil)(&trace.Timeline{
+		Request: trace.Request{Protocol: "http", Command: "PUT /kv/", Bucket: "carts", Key: "secret"},
+		Events: []trace.Event{
+			{ID: 1, Kind: trace.KindPlan, Placement: &trace.Placement{Key: "secret"}},
+			{ID: 2, Kind: trace.KindWrite, Microseconds: 1, Error: "decode carts/secret: damaged"},
+			{ID: 3, Kind: trace.KindWrite, Microseconds: 1, Error: "disk_full"},
+		},
+	})
+	got := (<-c.batches).request.String()
+	if strings.Contains(got, "secret") || !strings.Contains(got, "carts") || !strings.Contains(got, "disk_full") {
+		t.Errorf("got %s", got)
+	}
+}
+
+func TestRefusalFailsNoSpan(t *testing.T) {
+	c := startCollector(t, protocolHTTP)
+	e, _ := startExporter(t, 1, "BSP_MAX_EXPORT_BATCH_SIZE=2")
+	defer e.Close()
+	e.Sample(nil, nil)(&trace.Timeline{
+		Request: trace.Request{Protocol: "http", Command: "PUT /kv/"}, Status: http.StatusPreconditionFailed, Error: "precondition",
+		Events: []trace.Event{{ID: 1, Kind: trace.KindForward, Microseconds: 1, Error: "precondition"}},
+	})
+	for _, s := range (<-c.batches).request.GetResourceSpans()[0].GetScopeSpans()[0].GetSpans() {
+		checkAttributes(t, s.GetAttributes(), "starling.error=precondition")
+		if s.GetStatus().GetCode() != 0 || strings.Contains(s.String(), "error.type") {
+			t.Errorf("got %v", s)
+		}
 	}
 }

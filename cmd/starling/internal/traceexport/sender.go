@@ -2,9 +2,13 @@ package traceexport
 
 import (
 	"context"
+	"errors"
+	"net/http"
+	"net/url"
 	"sync/atomic"
 	"time"
 
+	"github.com/go-logr/logr"
 	"github.com/go-logr/logr/funcr"
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/exporters/otlp/otlptrace"
@@ -39,17 +43,24 @@ func newSender(ctx context.Context, s settings, log *zap.Logger) (*sender, error
 	return &sender{otlp: otlp, aborted: aborted, abort: abort, log: log, warnings: rate.Sometimes{Interval: time.Minute}}, nil
 }
 
-// newClient turns TLS off for the default endpoint on localhost, as the specification does. The library would use it.
 func newClient(s settings) otlptrace.Client {
+	endpoint := s.endpoint.String()
 	switch {
-	case s.protocol == protocolGRPC && s.host == "":
-		return otlptracegrpc.NewClient(otlptracegrpc.WithInsecure())
 	case s.protocol == protocolGRPC:
-		return otlptracegrpc.NewClient()
-	case s.host == "":
-		return otlptracehttp.NewClient(otlptracehttp.WithInsecure())
+		return otlptracegrpc.NewClient(otlptracegrpc.WithEndpointURL(endpoint))
+	case s.endpoint.Scheme == schemeTLS:
+		return otlptracehttp.NewClient(otlptracehttp.WithEndpointURL(endpoint), otlptracehttp.WithProxy(chooseProxyForTLS))
 	}
-	return otlptracehttp.NewClient()
+	return otlptracehttp.NewClient(otlptracehttp.WithEndpointURL(endpoint))
+}
+
+// chooseProxyForTLS is the default choice of a proxy, but refuses a request without TLS. The HTTP client would otherwise follow a
+// redirect, and repeat the spans and the headers in plain text. The library has no other hook that sees each request.
+func chooseProxyForTLS(r *http.Request) (*url.URL, error) {
+	if r.URL.Scheme != schemeTLS {
+		return nil, errors.New("the https endpoint redirects to a URL without TLS")
+	}
+	return http.ProxyFromEnvironment(r)
 }
 
 // ExportSpans sends one batch. It handles a failure itself, because the SDK would log every one.
@@ -86,6 +97,18 @@ func (s *sender) Shutdown(ctx context.Context) error {
 func redirectLibraryLog(log *zap.Logger) {
 	const message = "the OpenTelemetry library reports a problem: check the OTEL_ variables"
 	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn(message, zap.Error(err)) }))
-	otel.SetLogger(funcr.New(func(_, text string) { log.Warn(message, zap.String("error", text)) },
-		funcr.Options{RenderArgsHook: func([]any) []any { return nil }}))
+	sink := funcr.New(func(_, text string) { log.Warn(message, zap.String("error", text)) },
+		funcr.Options{RenderArgsHook: func([]any) []any { return nil }}).GetSink()
+	otel.SetLogger(logr.New(endpointFilter{sink}))
+}
+
+// endpointFilter drops the library's complaints about the endpoint's syntax. The library does not use its own result, and refuses a
+// valid gRPC endpoint such as 192.0.2.1:4317.
+type endpointFilter struct{ logr.LogSink }
+
+// Error implements [logr.LogSink].
+func (f endpointFilter) Error(err error, message string, details ...any) {
+	if _, isAboutURL := errors.AsType[*url.Error](err); !isAboutURL {
+		f.LogSink.Error(err, message, details...)
+	}
 }

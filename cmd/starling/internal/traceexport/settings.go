@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"net/url"
+	"path"
 	"slices"
 	"strconv"
 	"strings"
@@ -12,6 +13,7 @@ import (
 const (
 	protocolHTTP = "http/protobuf"
 	protocolGRPC = "grpc"
+	schemeTLS    = "https"
 
 	// maxBatchSetting limits the OTEL_BSP_ variables, because the SDK allocates its queue in advance.
 	maxBatchSetting = 1_000_000
@@ -21,7 +23,7 @@ const (
 type settings struct {
 	enabled  bool
 	protocol string
-	host     string // of the collector; empty for the default
+	endpoint *url.URL // receives the traces; its scheme decides whether TLS is used
 	sampler  sampler
 	warnings []string
 }
@@ -32,6 +34,8 @@ type variables func(name string) string
 func (v variables) readText(name string) string { return strings.TrimSpace(v(name)) }
 
 func (v variables) readWord(name string) string { return strings.ToLower(v.readText(name)) }
+
+func (v variables) isTrue(name string) bool { return v.readWord(name) == "true" }
 
 func (v variables) readList(name string) []string {
 	return strings.Fields(strings.ReplaceAll(v.readWord(name), ",", " "))
@@ -48,15 +52,12 @@ func (v variables) chooseOTLPName(suffix string) string {
 // readSettings returns an error if export is requested but cannot work. The warnings are valid in any case.
 func readSettings(v variables) (s settings, err error) {
 	exporters, endpoint := v.readList("OTEL_TRACES_EXPORTER"), v.chooseOTLPName("ENDPOINT")
-	if v.readWord("OTEL_SDK_DISABLED") == "true" || slices.Contains(exporters, "none") {
+	if v.isTrue("OTEL_SDK_DISABLED") || slices.Contains(exporters, "none") {
 		return s, nil
 	}
 	s.warnings = listUnsupported(v)
 	if s.enabled = slices.Contains(exporters, "otlp") || (len(exporters) == 0 && v.readText(endpoint) != ""); !s.enabled {
 		return s, nil
-	}
-	if s.host, err = readHost(v, endpoint); err != nil {
-		return s, err
 	}
 	protocol := v.chooseOTLPName("PROTOCOL")
 	switch s.protocol = cmp.Or(v.readWord(protocol), protocolHTTP); s.protocol {
@@ -67,23 +68,44 @@ func readSettings(v variables) (s settings, err error) {
 	default:
 		return s, fmt.Errorf("invalid %s %q: use http/protobuf or grpc", protocol, s.protocol)
 	}
+	if err := s.readEndpoint(v, endpoint); err != nil {
+		return s, err
+	}
 	if s.sampler, err = readSampler(v); err != nil {
 		return s, err
 	}
 	return s, checkBatchSettings(v)
 }
 
-// readHost validates the endpoint, because the SDK would replace an invalid one with its default. The error omits the
-// value, which may hold a password.
-func readHost(v variables, name string) (string, error) {
-	if v.readText(name) == "" {
-		return "", nil
+// readEndpoint resolves the endpoint in the named variable, as the specification prescribes. The library would replace an invalid
+// endpoint with its default, and would let the variable INSECURE override the scheme. The error omits the value, which may hold
+// a password.
+func (s *settings) readEndpoint(v variables, name string) error {
+	text, insecureName := v.readText(name), v.chooseOTLPName("INSECURE")
+	switch {
+	case text == "" && s.protocol == protocolGRPC:
+		text = "http://localhost:4317"
+	case text == "":
+		text = "http://localhost:4318"
+	case s.protocol != protocolGRPC || strings.ContainsAny(text, "/@"): // only gRPC may omit the scheme, and name just a host and a port
+	case v.isTrue(insecureName):
+		text = "http://" + text
+	default:
+		text = "https://" + text
 	}
-	u, err := url.Parse(v.readText(name))
-	if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Hostname() == "" {
-		return "", fmt.Errorf("invalid %s: use a URL with http or https, such as http://collector:4318", name)
+	u, err := url.Parse(text)
+	if err != nil || (u.Scheme != "http" && u.Scheme != schemeTLS) || u.Hostname() == "" {
+		return fmt.Errorf("invalid %s: use a URL with http or https, such as http://collector:4318", name)
 	}
-	return u.Host, nil
+	if insecure := v.readWord(insecureName); insecure != "" && v.isTrue(insecureName) == (u.Scheme == schemeTLS) {
+		s.warnings = append(s.warnings, fmt.Sprintf("%s=%s is ignored: the scheme %s of the endpoint decides whether TLS is used",
+			insecureName, insecure, u.Scheme))
+	}
+	s.endpoint = &url.URL{Scheme: u.Scheme, Host: u.Host, Path: path.Join("/", u.Path, "v1/traces")}
+	if strings.HasSuffix(name, "_TRACES_ENDPOINT") { // it is used as it is
+		s.endpoint.Path = cmp.Or(u.Path, "/")
+	}
+	return nil
 }
 
 func readSampler(v variables) (sampler, error) {

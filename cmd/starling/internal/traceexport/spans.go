@@ -1,8 +1,11 @@
 package traceexport
 
 import (
+	"cmp"
 	"context"
 	"net/http"
+	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -10,7 +13,9 @@ import (
 	"go.opentelemetry.io/otel/codes"
 	oteltrace "go.opentelemetry.io/otel/trace"
 
+	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
+	"github.com/starling-kv/starling/kv"
 )
 
 // emitSpans converts a timeline to a server span under the span of ctx. An event with a duration becomes a span below it, and
@@ -25,6 +30,7 @@ func emitSpans(ctx context.Context, tracer oteltrace.Tracer, t *trace.Timeline) 
 	// By OpenTelemetry's conventions, a status such as 404 is not a failure of the server.
 	if t.Status >= http.StatusInternalServerError || (t.Status == 0 && t.Error != "") {
 		root.SetStatus(codes.Error, cleanText(t.Error))
+		root.SetAttributes(attribute.String("error.type", cmp.Or(cleanText(t.Error), strconv.Itoa(t.Status))))
 	}
 	spans := make(map[int]oteltrace.Span, len(t.Events))
 	for _, e := range t.Events {
@@ -39,12 +45,37 @@ func emitSpans(ctx context.Context, tracer oteltrace.Tracer, t *trace.Timeline) 
 		}
 		_, span := tracer.Start(oteltrace.ContextWithSpan(ctx, parent), name, at(e.StartMicroseconds), details)
 		defer span.End(at(e.StartMicroseconds + e.Microseconds)) // an ended span would ignore the instants that follow
-		// A read that a hedge has overtaken ends with an error, but must not mark the caller's trace as failed.
-		if e.Error != "" && (!e.Late || e.Kind != trace.KindRead) {
+		if hasFailed(e) {
 			span.SetStatus(codes.Error, cleanText(e.Error))
 		}
 		spans[e.ID] = span
 	}
+}
+
+// refusalCodes are the errors with which a healthy node refuses a request. Their HTTP status is below 500.
+var refusalCodes = []kv.Code{
+	kv.CodeBadRequest, kv.CodeBadContext, kv.CodeContextExpired, kv.CodeBadSession, kv.CodeNotFound, kv.CodePrecondition,
+	kv.CodeContextRequired, kv.CodeTooLarge, kv.CodeTooManySiblings, kv.CodeWriteIDExpired, kv.CodeWriteIDReused, kv.CodeNotNumber,
+	kv.CodeWrongKind, kv.CodeLinkedBucket,
+}
+
+// hasFailed reports whether a step's error is a failure. A refusal is not, and neither is the error of a read that a hedge has
+// overtaken. Either would mark the caller's whole trace as failed.
+func hasFailed(e trace.Event) bool {
+	isOvertaken := e.Late && e.Kind == trace.KindRead
+	return e.Error != "" && !isOvertaken && !slices.Contains(refusalCodes, kv.Code(e.Error))
+}
+
+// removeKeys returns a copy of a timeline whose spans name no key.
+func removeKeys(original *trace.Timeline) *trace.Timeline {
+	t := *original
+	t.Key, t.Events = "", slices.Clone(t.Events)
+	for i := range t.Events {
+		if e := &t.Events[i]; trace.MayNameKey(e.Error) {
+			e.Error = "failed"
+		}
+	}
+	return &t
 }
 
 func describeRequest(t *trace.Timeline) (a attributes) {
@@ -52,7 +83,14 @@ func describeRequest(t *trace.Timeline) (a attributes) {
 	a.addText("db.namespace", t.Bucket)
 	a.addText("db.operation.name", t.Command)
 	a.addText("network.protocol.name", t.Protocol)
-	a.addNumber("http.response.status_code", int64(t.Status))
+	if t.Protocol == slowlog.HTTP {
+		method, route, _ := strings.Cut(t.Command, " ")
+		a.addText("http.request.method", method)
+		a.addText("http.route", route)
+		a.addText("url.scheme", t.Scheme)
+		a.addText("url.path", t.Path)
+		a.addNumber("http.response.status_code", int64(t.Status))
+	}
 	a.addText("starling.key", string(t.Key))
 	a.addText("starling.node", t.Node)
 	a.addText("starling.error", t.Error)

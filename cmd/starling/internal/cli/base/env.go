@@ -29,9 +29,15 @@ type Env struct {
 	StartExport    StartExportFunc // may be nil
 }
 
-// StartExportFunc sets cfg.TraceExporter if the environment names an OpenTelemetry collector. The rate is in traces per
-// second. The caller calls stop once the node has closed.
-type StartExportFunc func(ctx context.Context, cfg *node.Config, rate int, log *zap.Logger) (stop func())
+// StartExportFunc sets cfg.TraceExporter if the environment names an OpenTelemetry collector. The caller calls stop once the node
+// has closed.
+type StartExportFunc func(ctx context.Context, cfg *node.Config, s ExportSettings, log *zap.Logger) (stop func())
+
+// ExportSettings holds the node's own settings for the export of traces.
+type ExportSettings struct {
+	Rate      int // in traces per second
+	OmitsKeys bool
+}
 
 // RunningNode is the part of a started node that the serve command uses.
 type RunningNode interface {

@@ -126,4 +126,6 @@ type loggingFlags struct {
 	SlowlogThreshold time.Duration `default:"100ms" help:"Record requests that take at least this long in the slow log."`
 
 	TraceExportRate int `default:"100" help:"Most traces per second for OpenTelemetry. Those with a traceparent count separately."`
+
+	TraceExportKeys string `enum:"on,off" default:"on" help:"Whether the traces for OpenTelemetry include the names of keys: on or off."`
 }

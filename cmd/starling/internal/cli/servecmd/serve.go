@@ -134,7 +134,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	ctx, stopDelay := delayShutdown(ctx, c.ShutdownDelay, log)
 	defer stopDelay()
 	if env.StartExport != nil {
-		stopExport := env.StartExport(ctx, &cfg, c.TraceExportRate, log)
+		stopExport := env.StartExport(ctx, &cfg, base.ExportSettings{Rate: c.TraceExportRate, OmitsKeys: c.TraceExportKeys != "on"}, log)
 		defer stopExport()
 	}
 	return runNode(ctx, env, cfg, log)
