@@ -24,7 +24,8 @@ func awaitSlotOwners(t *testing.T, nodes []*Node) (owners []string) {
 		owners = nil
 		for _, n := range nodes {
 			c := client.NewClient(&client.Options{Addr: n.RedisAddress()})
-			shards, ranges := c.ClusterShards(t.Context()).Val(), c.ClusterSlots(t.Context()).Val()
+			shards := c.ClusterShards(t.Context()).Val()
+			ranges := c.ClusterSlots(t.Context()).Val() //nolint:staticcheck // most clients still use this command
 			c.Close()
 			var seen []string
 			for _, r := range ranges {

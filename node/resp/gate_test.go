@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -87,7 +88,7 @@ func TestNewCommandsLookUnknownDuringUpgrade(t *testing.T) {
 			{"NOVELBOX HELP", "open"},
 			{"NOVELBOX OTHER", "unknown subcommand"},
 			{"COMMAND", "novel"},
-			{"COMMAND COUNT", fmt.Sprint(count + 3)},
+			{"COMMAND COUNT", strconv.Itoa(count + 3)},
 			{"COMMAND INFO novel", "novel"},
 			{"COMMAND INFO box", "novel"},
 			{"COMMAND DOCS", "novel"},

@@ -277,12 +277,11 @@ func (t *Tracker) publishRoster() {
 		t.own.primary, t.history.clients = r.Primary.ID, nil
 		t.own.version++
 	}
-	hasSlots := r.Self.Mode == clusterMode
-	if hasSlots && len(ready) > 0 {
+	if r.Self.Mode == clusterMode && len(ready) > 0 {
 		t.updateSlots(ready)
 	}
 	r.Slots = t.table.slots
-	r.Settled = len(ready) > 0 && t.isPrimaryAgreed() && t.isStatusKnown() && (!hasSlots || r.Slots.FindOwner(0).ID == r.Primary.ID)
+	r.Settled = t.isSettled(r)
 	r.history, r.isForming = t.history, len(t.history.nodes) == 0 && len(ready) <= len(t.peers)
 	close(t.current.Swap(r).replaced)
 }
@@ -315,6 +314,12 @@ func (t *Tracker) hasOldPeer() bool {
 		}
 	}
 	return false
+}
+
+// isSettled computes [Roster.Settled].
+func (t *Tracker) isSettled(r *Roster) bool {
+	isTableCurrent := r.Self.Mode != clusterMode || r.Slots.FindOwner(0).ID == r.Primary.ID
+	return len(r.Ready) > 0 && isTableCurrent && t.isPrimaryAgreed() && t.isStatusKnown()
 }
 
 // isPrimaryAgreed reports whether all reachable, ready peers name the same primary as this node.
