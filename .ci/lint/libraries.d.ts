@@ -1,7 +1,10 @@
 // The compatibility tests install these libraries only when they run, so the type checker treats them as untyped.
 declare module "@redis/client";
+declare module "@socket.io/redis-adapter";
 declare module "bee-queue";
 declare module "bottleneck";
 declare module "bull";
 declare module "bullmq";
 declare module "ioredis";
+declare module "socket.io";
+declare module "socket.io-client";

@@ -19,7 +19,7 @@ import redis.clients.jedis.DefaultJedisClientConfig;
 import redis.clients.jedis.HostAndPort;
 import redis.clients.jedis.JedisSentineled;
 
-/** The Java clients of TestSentinelClients. The property "library" selects one. See scriptClient for the arguments and protocol. */
+/** The Java Sentinel clients. The property "library" selects one. See startScriptClient for the arguments and protocol. */
 public class Failover {
     private static final Duration TIMEOUT = Duration.ofSeconds(2);
 

@@ -3,10 +3,6 @@
 package clients
 
 import (
-	"bufio"
-	"errors"
-	"fmt"
-	"os/exec"
 	"path/filepath"
 	"testing"
 	"time"
@@ -20,8 +16,6 @@ import (
 //
 //nolint:tparallel // other tests would lengthen the measured pauses
 func TestRueidisCache(t *testing.T) {
-	driver := filepath.Join(t.TempDir(), "driver")
-	mustRun(t, "go", "build", "-C", "testdata/rueidis", "-o", driver)
 	for _, mode := range []string{"standalone", "cluster"} {
 		for _, fault := range []string{"kill", "freeze"} {
 			t.Run(mode+"/"+fault, func(t *testing.T) {
@@ -30,29 +24,24 @@ func TestRueidisCache(t *testing.T) {
 				c.Redis = true
 				d := &deployment{mode: mode, nodes: c.StartFounders("--redis-mode="+mode, "--partitions=16")}
 				d.movePrimaryFirst(t)
-				checkCache(t, d, startRueidis(t, d, driver), fault)
+				checkCache(t, d, startRueidis(t, d), fault)
 			})
 		}
 	}
 }
 
 // startRueidis returns a function that reads a key through the library's cache.
-func startRueidis(t *testing.T, d *deployment, driver string) func(key string) string {
+func startRueidis(t *testing.T, d *deployment) func(key string) string {
 	t.Helper()
-	cmd := exec.CommandContext(t.Context(), driver, d.mode, d.nodes[0].Redis, d.nodes[1].Redis, d.nodes[2].Redis)
-	cmd.Stderr = t.Output()
-	in, inErr := cmd.StdinPipe()
-	out, outErr := cmd.StdoutPipe()
-	if err := errors.Join(inErr, outErr, cmd.Start()); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = cmd.Wait() }) // the end of the test's context kills the process
-	lines := bufio.NewScanner(out)
+	program := filepath.Join(t.TempDir(), "driver")
+	mustRun(t, "go", "build", "-C", "testdata/rueidis", "-o", program)
+	driver := startScript(t.Context(), t, append([]string{program, d.mode}, d.listAddresses()...)...)
 	return func(key string) string {
-		if _, err := fmt.Fprintln(in, key); err != nil || !lines.Scan() {
-			t.Fatal("the driver has exited")
+		reply, err := driver.exchangeLine(key)
+		if err != nil {
+			return err.Error()
 		}
-		return lines.Text()
+		return reply
 	}
 }
 

@@ -1,5 +1,5 @@
 // @ts-check
-// The ioredis client of TestFailover. See scriptClient for its arguments and protocol.
+// The ioredis client. See startScriptClient for its arguments and protocol.
 const fs = require('fs')
 const readline = require('readline')
 const { Redis, Cluster } = require('ioredis')

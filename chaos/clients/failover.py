@@ -1,4 +1,4 @@
-"""The redis-py client of TestFailover. See scriptClient for its arguments and protocol."""
+"""The redis-py client. See startScriptClient for its arguments and protocol."""
 
 # The libraries are installed only when the test runs.
 # mypy: disable-error-code="import-not-found"

@@ -71,6 +71,11 @@ type deployment struct {
 	hasSentinelPorts    bool
 }
 
+// listAddresses returns the Redis addresses of all nodes.
+func (d *deployment) listAddresses() []string {
+	return []string{d.nodes[0].Redis, d.nodes[1].Redis, d.nodes[2].Redis}
+}
+
 func extractPort(address string) string { return address[strings.LastIndexByte(address, ':')+1:] }
 
 func startDeployment(t *testing.T, mode, access string) *deployment {
@@ -167,10 +172,9 @@ func checkFault(t *testing.T, both []*deployment, fault string) {
 	loads := make([]*load, 0, 3*len(both))
 	for _, d := range both {
 		d.movePrimaryFirst(t)
-		loads = append(loads,
-			&load{t: t, name: "redis-py/" + d.mode, client: startScript(ctx, t, d, "python", "failover.py")},
-			&load{t: t, name: "ioredis/" + d.mode, client: startScript(ctx, t, d, "node", "failover.js")},
-			&load{t: t, name: "go-redis/" + d.mode, client: startGoRedis(t, d)})
+		for _, library := range failoverLibraries {
+			loads = append(loads, startLoad(ctx, t, d, library))
+		}
 	}
 	for _, l := range loads {
 		l.awaitRound(ctx)
@@ -200,6 +204,11 @@ type load struct {
 	name   string
 	client client
 	counts [len(hashTags)]int64 // the latest acknowledged values
+}
+
+func startLoad(ctx context.Context, t *testing.T, d *deployment, library string) *load {
+	t.Helper()
+	return &load{t: t, name: library + "/" + d.mode, client: startClient(ctx, t, d, library)}
 }
 
 func (l *load) formatKey(suffix string) string { return l.t.Name() + "/" + l.name + suffix }

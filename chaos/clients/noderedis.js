@@ -1,5 +1,5 @@
 // @ts-check
-// The node-redis client of TestSentinelClients. See scriptClient for its arguments and protocol.
+// The node-redis client. See startScriptClient for its arguments and protocol.
 const fs = require('fs')
 const readline = require('readline')
 const { createSentinel } = require('@redis/client')

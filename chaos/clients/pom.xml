@@ -1,11 +1,23 @@
-<!-- The libraries of Failover.java. Lettuce 6 is pinned, because it subscribes to other Sentinel events than Lettuce 7. -->
+<!-- Each profile has the libraries of the Java file with that name. They need different versions of Netty. -->
 <project>
   <modelVersion>4.0.0</modelVersion>
   <groupId>starling</groupId>
-  <artifactId>failover</artifactId>
+  <artifactId>clients</artifactId>
   <version>0</version>
-  <dependencies>
-    <dependency><groupId>io.lettuce</groupId><artifactId>lettuce-core</artifactId><version>6.6.0.RELEASE</version></dependency>
-    <dependency><groupId>redis.clients</groupId><artifactId>jedis</artifactId><version>7.5.0</version></dependency>
-  </dependencies>
+  <profiles>
+    <profile>
+      <id>Failover</id>
+      <dependencies>
+        <!-- Lettuce 6 subscribes to other Sentinel events than Lettuce 7. -->
+        <dependency><groupId>io.lettuce</groupId><artifactId>lettuce-core</artifactId><version>6.6.0.RELEASE</version></dependency>
+        <dependency><groupId>redis.clients</groupId><artifactId>jedis</artifactId><version>7.5.0</version></dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>RedissonRounds</id>
+      <dependencies>
+        <dependency><groupId>org.redisson</groupId><artifactId>redisson</artifactId><version>4.8.0</version></dependency>
+      </dependencies>
+    </profile>
+  </profiles>
 </project>

@@ -4,8 +4,6 @@ package clients
 
 import (
 	"context"
-	"os"
-	"path/filepath"
 	"sync"
 	"testing"
 	"time"
@@ -16,32 +14,9 @@ import (
 
 const maxSentinelPause = 15 * time.Second
 
-// installSentinelLibraries installs the libraries and compiles the Java client, unless they are cached.
-func installSentinelLibraries(t *testing.T) {
-	t.Helper()
-	cache, err := os.UserCacheDir()
-	if err != nil {
-		t.Fatal(err)
-	}
-	dir := filepath.Join(cache, "starling-clients", "sentinel")
-	if _, err := os.Stat(dir + "/package-lock.json"); err != nil {
-		mustRun(t, "mvn", "-q", "-B", "dependency:copy-dependencies", "-DoutputDirectory="+dir+"/jars")
-		mustRun(t, "npm", "install", "--prefix", dir, "@redis/client")
-	}
-	t.Setenv("NODE_PATH", dir+"/node_modules")
-	t.Setenv("CLASSPATH", dir+":"+dir+"/jars/*")
-	source, err := os.Stat("Failover.java")
-	if err != nil {
-		t.Fatal(err)
-	}
-	if class, err := os.Stat(dir + "/Failover.class"); err != nil || class.ModTime().Before(source.ModTime()) {
-		mustRun(t, "javac", "-d", dir, source.Name())
-	}
-}
-
 // The libraries that depend on Sentinel's events continue after two failures of the master. The first master is also their first Sentinel.
 func TestSentinelClients(t *testing.T) {
-	installSentinelLibraries(t)
+	installLibraries(t)
 	for port, access := range map[string]string{"redis-port": "open", "sentinel-port": "closed"} {
 		t.Run(port, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute) // ends a library that hangs
@@ -50,10 +25,9 @@ func TestSentinelClients(t *testing.T) {
 			c.Sentinel = port == "sentinel-port"
 			d := startRedisNodes(t, c, "standalone", access)
 			d.movePrimaryFirst(t)
-			loads := []*load{{t: t, name: "node-redis", client: startScript(ctx, t, d, "node", "noderedis.js")}} //nolint:prealloc // only three
-			for _, name := range []string{"lettuce", "jedis"} {
-				java := startScript(ctx, t, d, "java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Dlibrary="+name, "Failover")
-				loads = append(loads, &load{t: t, name: name, client: java})
+			loads := make([]*load, len(sentinelLibraries))
+			for i, library := range sentinelLibraries {
+				loads[i] = startLoad(ctx, t, d, library)
 			}
 			for _, fault := range []string{"freeze", "kill"} {
 				checkMasterFault(ctx, t, d, loads, fault)
