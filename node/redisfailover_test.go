@@ -17,7 +17,8 @@ import (
 // slotChannels has a shard channel in each third of the slots: 3300, 7365 and 15495.
 var slotChannels = []string{"b", "c", "a"}
 
-// awaitSlotOwners waits until all nodes list exactly each other and the same slots. It returns the address for each slot.
+// awaitSlotOwners waits until all nodes list exactly each other and the same slots. It returns the address for each slot
+// but the last, which belongs to the spare.
 func awaitSlotOwners(t *testing.T, nodes []*Node) (owners []string) {
 	t.Helper()
 	waitFor(t, "the nodes agree on the slots", func() bool {
@@ -31,10 +32,10 @@ func awaitSlotOwners(t *testing.T, nodes []*Node) (owners []string) {
 			for _, r := range ranges {
 				seen = append(seen, slices.Repeat([]string{r.Nodes[0].Addr}, r.End-r.Start+1)...)
 			}
-			if len(shards) != len(nodes) || len(seen) != resp.SlotCount || (owners != nil && !slices.Equal(seen, owners)) {
+			if len(shards) != len(nodes) || len(seen) != resp.SlotCount || countDistinct(seen) != len(nodes) {
 				return false
 			}
-			if len(slices.Compact(slices.Sorted(slices.Values(seen)))) != max(2, len(nodes)-1) {
+			if seen = seen[:resp.SlotCount-1]; countDistinct(seen) != max(2, len(nodes)-1) || (owners != nil && !slices.Equal(seen, owners)) {
 				return false
 			}
 			owners = seen
@@ -43,6 +44,8 @@ func awaitSlotOwners(t *testing.T, nodes []*Node) (owners []string) {
 	})
 	return owners
 }
+
+func countDistinct(all []string) int { return len(slices.Compact(slices.Sorted(slices.Values(all)))) }
 
 func subscribeToShard(t *testing.T, address, channel string) *client.PubSub {
 	t.Helper()
@@ -86,7 +89,7 @@ func TestRestartLooksLikeRedisFailover(t *testing.T) {
 		nodes = slices.Delete(nodes, i, i+1)
 		spare := nodes[slices.IndexFunc(nodes, func(n *Node) bool { return !slices.Contains(owners, n.RedisAddress()) })].RedisAddress()
 		during := awaitSlotOwners(t, nodes)
-		for slot := 1; slot < resp.SlotCount; slot++ {
+		for slot := 1; slot < len(owners); slot++ {
 			if from, to := owners[slot], during[slot]; (from == failed && to != spare) || (from != failed && to != from) {
 				t.Fatalf("slot %d moved from %s to %s, although %s failed and %s was the spare", slot, from, to, failed, spare)
 			}

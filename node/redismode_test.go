@@ -123,7 +123,7 @@ func TestClusterMode(t *testing.T) {
 		{"INFO cluster", "cluster_enabled:1"},
 		{"CLUSTER INFO", "cluster_size:2"},
 		{"CLUSTER NODES", "connected 8192-16383"},
-		{"CLUSTER SHARDS", "slots:[0 0 1 8191]"},
+		{"CLUSTER SHARDS", "slots:[0 8191]"},
 		{"CLUSTER SLOTS", "[8192 16383 [127.0.0.1 "},
 		{"SENTINEL MASTERS", "redis-mode=standalone"},
 	} {

@@ -29,7 +29,7 @@ const (
 	faultDuration = 16 * time.Second
 )
 
-// hashTags have the slots 3300, 7365 and 15495, so each of three nodes serves one.
+// hashTags have the slots 3300, 7365 and 15495, so each node but the spare serves at least one.
 var hashTags = [...]string{"{b}", "{c}", "{a}"}
 
 // Three libraries, each as a Sentinel client and as a cluster client, continue within ten seconds after their node fails.

@@ -72,7 +72,7 @@ func withRecordedList(handler func(*call, *roster.Roster) error) func(*command.C
 		if err != nil {
 			return err
 		}
-		c.server.Roster.RecordList(r, c.client.formatIP(), !c.IsOption(1, "SLOTS"))
+		c.server.Roster.RecordList(r, c.client.formatIP())
 		if r.Settled { // otherwise the client has already waited for discoveryWait
 			c.server.Roster.AwaitSettled(c.Ctx, discoveryWait)
 		}
@@ -144,8 +144,9 @@ func handleClusterNodes(c *call, r *roster.Roster) error {
 }
 
 func handleClusterSlots(c *call, r *roster.Roster) error {
-	c.WriteArray(len(r.Slots))
-	for _, s := range r.Slots {
+	slots := r.AddSpareSlots()
+	c.WriteArray(len(slots))
+	for _, s := range slots {
 		c.WriteArray(3)
 		c.writeSlotRange(s)
 		c.WriteArray(4)
@@ -158,12 +159,12 @@ func handleClusterSlots(c *call, r *roster.Roster) error {
 }
 
 func handleClusterShards(c *call, r *roster.Roster) error {
-	nodes := listClusterNodes(r)
+	nodes, slots := listClusterNodes(r), r.AddSpareSlots()
 	c.WriteArray(len(nodes))
 	for _, n := range nodes {
 		c.WriteMap(2)
 		c.WriteText("slots")
-		ranges := r.Slots.ListRanges(n.ID)
+		ranges := slots.ListRanges(n.ID)
 		c.WriteArray(2 * len(ranges))
 		for _, s := range ranges {
 			c.writeSlotRange(s)
@@ -194,10 +195,13 @@ func (c *call) writeSlotRange(s roster.SlotRange) {
 //
 // Redis sends "sunsubscribe" instead, after which Redisson never subscribes again. All clients recover from a closed connection,
 // because they may subscribe at either node.
-func (s *Server) disconnectMovedSubscribers(before roster.Slots, r *roster.Roster) {
+func (s *Server) disconnectMovedSubscribers(before, after roster.Slots, self roster.Node) {
+	if slices.Equal(before, after) {
+		return
+	}
 	s.Hub.disconnectShardSubscribers(func(channel string) bool {
 		slot := ComputeSlot([]byte(channel))
-		return before.FindOwner(slot).ID == r.Self.ID && r.Slots.FindOwner(slot).ID != r.Self.ID
+		return before.FindOwner(slot).ID == self.ID && after.FindOwner(slot).ID != self.ID
 	})
 }
 

@@ -195,7 +195,7 @@ func (s *Server) TrackNodes(ctx context.Context, cluster roster.Cluster) {
 		ports = append(ports, s.sentinel)
 	}
 	wasIsolated := false
-	var slots roster.Slots
+	var settled roster.Roster
 	s.Roster.Run(ctx, cluster, func(r *roster.Roster) {
 		if r.Isolated && !wasIsolated { // blocked clients and subscribers would otherwise wait here forever
 			s.Log.Warn("disconnecting Redis clients, because this node cannot reach a majority", zap.Int("clients", s.OpenConnections()))
@@ -204,9 +204,10 @@ func (s *Server) TrackNodes(ctx context.Context, cluster roster.Cluster) {
 			}
 		}
 		wasIsolated = r.Isolated
-		if r.Settled && !slices.Equal(slots, r.Slots) {
-			s.disconnectMovedSubscribers(slots, r)
-			slots = r.Slots
+		if r.Settled {
+			s.disconnectMovedSubscribers(settled.Slots, r.Slots, r.Self)
+			s.disconnectMovedSubscribers(settled.AddSpareSlots(), r.AddSpareSlots(), r.Self)
+			settled = *r
 		}
 		if r.Settled && s.Mode == StandaloneMode {
 			for _, port := range ports {

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"maps"
 	"net"
+	"slices"
 	"strconv"
 
 	"github.com/starling-kv/starling/internal/base/wire"
@@ -28,24 +29,23 @@ type nodeHistory struct {
 type clientState byte
 
 const (
-	clientUnknown    clientState = iota
-	clientWarned                 // it received an error that asks for a refresh
-	clientRefreshed              // it fetched a list after that error
-	clientKnowsSpare             // that list also had the node without slots
+	clientUnknown   clientState = iota
+	clientWarned                // it received an error that asks for a refresh
+	clientRefreshed             // it fetched a list after that error
 )
 
 func (n Node) formatAddress() string { return net.JoinHostPort(n.Host, strconv.Itoa(n.Port)) }
 
-// summarizeList returns the history that consists of only r's list. It omits the spare, which most clients do not query.
+// summarizeList returns the history that consists of only r's list, in both its forms.
 func summarizeList(r *Roster) listHistory {
 	h := listHistory{nodes: make(map[string]nodeHistory, len(r.Ready))}
-	for _, s := range r.Slots {
+	for _, s := range slices.Concat(r.Slots, r.AddSpareSlots()) {
 		address := s.Owner.formatAddress()
 		n, ok := h.nodes[address]
 		if !ok {
 			n = nodeHistory{first: s.First, isInAll: true}
 		}
-		n.last = s.Last
+		n.first, n.last = min(n.first, s.First), max(n.last, s.Last)
 		h.nodes[address] = n
 	}
 	return h
@@ -115,15 +115,12 @@ func readHistory(rd *wire.Reader) *listHistory {
 }
 
 // RecordList notes that a client receives r's list of nodes. The other nodes know this once the roster is settled.
-func (t *Tracker) RecordList(r *Roster, clientIP string, includesSpare bool) {
+func (t *Tracker) RecordList(r *Roster, clientIP string) {
 	added := summarizeList(r)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if r.Primary.ID == t.own.primary && t.history.clients[clientIP] != clientUnknown {
+	if r.Primary.ID == t.own.primary && t.history.clients[clientIP] == clientWarned {
 		added.clients = map[string]clientState{clientIP: clientRefreshed}
-		if includesSpare && !t.hasOldPeer() {
-			added.clients[clientIP] = clientKnowsSpare
-		}
 	}
 	t.announceHistory(added)
 }

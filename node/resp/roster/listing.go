@@ -26,10 +26,6 @@ func (r *Roster) ChooseReply(l Listing) ListingReply {
 	switch state := r.history.clients[l.ClientIP]; {
 	case r.Slots.FindOwner(l.Slot).ID == r.Self.ID:
 		return ListAll
-	case !l.HasSlot && state == clientRefreshed && r.isFormerOwner() && !r.history.nodes[r.Primary.formatAddress()].isInAll:
-		// Only an outdated list leads to the spare, so it was another process at this address that refreshed. A list that
-		// lacks the primary dates from when that was the spare, and so includes the current one.
-		return ListAll
 	case !r.history.mayHaveAssigned(l.Slot, r.Self):
 		return ListNothing
 	case l.HasSlot:
@@ -39,16 +35,10 @@ func (r *Roster) ChooseReply(l Listing) ListingReply {
 		return ListNothing
 	case l.ConnectEpoch != 0 && l.ConnectEpoch < r.PrimaryEpoch: // another process may have refreshed
 		return RequestRefresh
-	case state >= clientRefreshed:
+	case state == clientRefreshed:
 		return ListNothing
 	case state == clientUnknown && len(r.history.clients) < maxHistoryEntries:
 		return RequestRefresh
 	}
 	return ListAll // a client that never refreshes must not fail forever
-}
-
-// isFormerOwner reports whether this node has no slots, but had some in an earlier list.
-func (r *Roster) isFormerOwner() bool {
-	_, wasListed := r.history.nodes[r.Self.formatAddress()]
-	return wasListed && len(r.Slots.ListRanges(r.Self.ID)) == 0
 }

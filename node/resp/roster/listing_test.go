@@ -68,6 +68,25 @@ func TestFullHistoryListsAllKeys(t *testing.T) {
 	}
 }
 
+// A list from a healthy cluster names the spare, so it stays valid when that node has become the primary.
+func TestListWithSpareNeedsNoRefresh(t *testing.T) {
+	var history listHistory
+	for _, names := range []string{"abc", "bca", "cab"} {
+		r := makeRoster(names)
+		r.Slots = planSlots(nil, []status{{node: r.Ready[0]}, {node: r.Ready[1]}, {node: r.Ready[2]}})
+		if owners := r.AddSpareSlots().ListOwners(); len(r.Slots.ListOwners()) != 2 || len(owners) != 3 {
+			t.Fatalf("%s: the list names %v", names, owners)
+		}
+		history = history.mergeWith(summarizeList(r))
+		r.history = history
+		for _, r.Self = range r.Ready {
+			if got := r.ChooseReply(Listing{}); got == RequestRefresh || (got == ListAll) != (r.Self == r.Primary) {
+				t.Errorf("%s: the reply of %s is %v", names, r.Self.Host, got)
+			}
+		}
+	}
+}
+
 func TestOnlyFirstListWaitsForMissingNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tracker := startNetwork(t, clusterMode, clusterMode).findTracker(1)
@@ -76,7 +95,7 @@ func TestOnlyFirstListWaitsForMissingNodes(t *testing.T) {
 			if tracker.AwaitFormed(t.Context(), time.Second); time.Since(start) != want {
 				t.Errorf("waited %v, want %v", time.Since(start), want)
 			}
-			tracker.RecordList(tracker.Current(), "ip", false)
+			tracker.RecordList(tracker.Current(), "ip")
 		}
 	})
 }
@@ -93,12 +112,12 @@ func TestNodesShareListsAndRefreshes(t *testing.T) {
 			}
 		}
 		expectReply(ListNothing)
-		seed.RecordList(&Roster{Slots: divideSlots([]status{{node: other.Current().Self}})}, "ip", false)
-		seed.RecordList(seed.Current(), "ip", false)
+		seed.RecordList(&Roster{Slots: divideSlots([]status{{node: other.Current().Self}})}, "ip")
+		seed.RecordList(seed.Current(), "ip")
 		expectReply(RequestRefresh)
 		other.RecordWarning("ip")
 		expectReply(ListAll)
-		seed.RecordList(seed.Current(), "ip", true)
+		seed.RecordList(seed.Current(), "ip")
 		expectReply(ListNothing)
 		w.unwell.Store(kv.NodeID(1), true)
 		w.expectAfter(time.Second, "23/2")

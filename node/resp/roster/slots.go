@@ -54,6 +54,29 @@ func (s Slots) ListOwners() (owners []Node) {
 	return owners
 }
 
+// AddSpareSlots returns r.Slots, changed such that each ready node without slots has one of the last ones.
+//
+// CLUSTER SLOTS cannot name a node without slots, and its clients query only the nodes that it names. Once the spare has become
+// the primary, those with an older list would find no keys. CLUSTER NODES names every node, and so reports r.Slots itself, which
+// Redisson needs. The two forms may disagree because every node serves every slot.
+func (r *Roster) AddSpareSlots() Slots {
+	spares := slices.DeleteFunc(slices.Clone(r.Ready), func(n Node) bool { return len(r.Slots.ListRanges(n.ID)) > 0 })
+	if len(r.Slots) == 0 {
+		return nil
+	}
+	first := SlotCount - len(spares)
+	all := slices.DeleteFunc(slices.Clone(r.Slots), func(s SlotRange) bool { return s.First >= first })
+	all[len(all)-1].Last = first - 1
+	if len(all) > 1 && all[0].Owner == all[1].Owner { // like Redis, report adjacent slots of one node as one range
+		all = all[1:]
+		all[0].First = 0
+	}
+	for i, n := range spares {
+		all = append(all, newSlotRange(first+i, first+i, &status{node: n}))
+	}
+	return all
+}
+
 func newSlotRange(first, last int, owner *status) SlotRange {
 	return SlotRange{First: first, Last: last, Owner: Node{ID: owner.node.ID, Host: owner.node.Host, Port: owner.node.Port}, rank: owner.rank}
 }
@@ -74,8 +97,7 @@ func divideSlots(nodes []status) Slots {
 // resharding instead. Redisson would then unsubscribe from the shard channels of those slots, fail to subscribe again, and serve
 // stale values from its caches.
 //
-// Slot 0 is a range of its own, because it follows the primary, which lists the keys. The spare cannot do that: clients with
-// an older list do not query it.
+// Slot 0 is a range of its own, because it follows the primary, which lists the keys.
 func planSlots(previous Slots, ready []status) Slots {
 	wanted := max(min(len(ready), 2), len(ready)-1)
 	if len(previous) == 0 {

@@ -37,7 +37,7 @@ func TestSpareReplacesFailedNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := startNetwork(t, clusterMode, clusterMode, clusterMode)
 		w.expectSlots("1:0 1:8191 2:16383", 1, 2, 3)
-		w.findTracker(3).RecordList(w.findTracker(3).Current(), "ip", false)
+		w.findTracker(3).RecordList(w.findTracker(3).Current(), "ip")
 		w.cutFromFirst(2, 3)
 		w.expectSlots("2:0 3:8191 2:16383", 2, 3)
 		w.cutLinks.Clear()
@@ -53,7 +53,7 @@ func TestSpareReplacesFailedNode(t *testing.T) {
 func TestRivalPrimaryMovesNoSlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := startNetwork(t, clusterMode, clusterMode, clusterMode)
-		w.findTracker(3).RecordList(w.findTracker(3).Current(), "ip", false)
+		w.findTracker(3).RecordList(w.findTracker(3).Current(), "ip")
 		w.cutFromFirst(2)
 		w.expectSlots("1:0 1:8191 3:16383", 1)
 		table := w.findTracker(2).Current().Slots
@@ -96,7 +96,7 @@ func TestUpgradeEndsWithoutMovingSlots(t *testing.T) {
 		wrap := func(n testNode) Cluster { return mixedNode{n, func() bool { return time.Now().After(upgrade) }} }
 		w := startWrappedNetwork(t, wrap, clusterMode, clusterMode, clusterMode)
 		w.expectSlots("1:5460 2:10921 3:16383", 1, 2)
-		w.findTracker(1).RecordList(w.findTracker(1).Current(), "ip", false)
+		w.findTracker(1).RecordList(w.findTracker(1).Current(), "ip")
 		w.unwell.Store(kv.NodeID(3), true)
 		w.expectSlots("1:8191 2:16383", 1, 2)
 		w.expectSlots("1:0 1:8191 2:16383", 1, 2, 3)
@@ -172,18 +172,6 @@ func TestInvalidTablesAreRefused(t *testing.T) {
 	for _, slots := range []Slots{{{Last: 5}}, {{Last: SlotCount}}, {{Last: 5}, {Last: 5}, {Last: SlotCount - 1}}} {
 		if _, err := decodeStatus(1, status{history: new(listHistory), table: &slotTable{slots: slots}}.encode()); err == nil {
 			t.Errorf("%s was accepted", formatSlots(slots))
-		}
-	}
-}
-
-// Node b is the spare. The list of the client has a and b, but not the primary.
-func TestSpareListsKeysForOutdatedClients(t *testing.T) {
-	for state, want := range map[clientState]ListingReply{clientRefreshed: ListAll, clientKnowsSpare: ListNothing} {
-		r := makeRoster("ca")
-		r.Self, r.history = makeRoster("b").Primary, summarizeList(makeRoster("ab")).mergeWith(summarizeList(r))
-		r.history.clients = map[string]clientState{"ip": state}
-		if got := r.ChooseReply(Listing{ClientIP: "ip"}); got != want {
-			t.Errorf("state %d: reply %d, want %d", state, got, want)
 		}
 	}
 }
