@@ -290,6 +290,14 @@ func TestKeysCanBeLeftOut(t *testing.T) {
 	}
 }
 
+func TestScriptErrorCodeIsLeftOutWithKeys(t *testing.T) {
+	for command, want := range map[string]string{"EVALSHA": "ERR", "PIPELINE": "ERR", "LPUSH": "ANN"} {
+		if got := removeKeys(&trace.Timeline{Request: trace.Request{Protocol: "redis", Command: command}, Error: "ANN"}); got.Error != want {
+			t.Errorf("%s: the error is %s, want %s", command, got.Error, want)
+		}
+	}
+}
+
 func TestRefusalFailsNoSpan(t *testing.T) {
 	c := startCollector(t, protocolHTTP)
 	e, _ := startExporter(t, 1, "BSP_MAX_EXPORT_BATCH_SIZE=2")

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"net/http"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -66,10 +67,16 @@ func hasFailed(e trace.Event) bool {
 	return e.Error != "" && !isOvertaken && !slices.Contains(refusalCodes, kv.Code(e.Error))
 }
 
+// scriptCommands matches the Redis commands that can run a script, whose error code may be a key.
+var scriptCommands = regexp.MustCompile(`(?i)^(EVAL|EXEC|PIPELINE)`)
+
 // removeKeys returns a copy of a timeline whose spans name no key.
 func removeKeys(original *trace.Timeline) *trace.Timeline {
 	t := *original
 	t.Key, t.Events = "", slices.Clone(t.Events)
+	if t.Error != "" && t.Protocol != slowlog.HTTP && scriptCommands.MatchString(t.Command) {
+		t.Error = "ERR"
+	}
 	for i := range t.Events {
 		if e := &t.Events[i]; trace.MayNameKey(e.Error) {
 			e.Error = "failed"
