@@ -64,8 +64,8 @@ type Write struct {
 	// TTL is the value's time to live, and must be at least one second. With zero, the value expires only if
 	// its bucket has a TTL. It does not apply to deletes.
 	TTL time.Duration
-	// KeepTTL makes [Client.Update] keep the key's expiry time. TTL then applies only if the key has none, such as
-	// when it is new. It needs Starling 0.7. [Client.Put] and [Client.Delete] reject it.
+	// KeepTTL makes [Client.Update] keep the key's expiry time, or its lack of one. TTL then applies only to a
+	// new key. It needs Starling 0.7. [Client.Put] and [Client.Delete] reject it.
 	KeepTTL bool
 	// WriteID identifies the write across all its attempts. If it is zero, the client generates one. Set it
 	// if the program must be able to retry the write after a restart.

@@ -52,17 +52,18 @@ type Object struct {
 	ETag    string
 }
 
-// findExpiry returns when the last sibling expires, or the zero time if one of them never does.
-func (o Object) findExpiry() (last time.Time) {
+// formatExpiry returns when the last sibling expires, as the parameter expires.
+func (o Object) formatExpiry() string {
+	var last time.Time
 	for _, s := range o.Siblings {
 		if s.Expires.IsZero() {
-			return time.Time{}
+			return "never"
 		}
 		if s.Expires.After(last) {
 			last = s.Expires
 		}
 	}
-	return last
+	return last.UTC().Format(time.RFC3339Nano)
 }
 
 // Summary describes a key without its data. It is the result of [Client.Head].
@@ -231,9 +232,9 @@ func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Va
 			return Written{}, err
 		}
 		req := c.newPutRequest(key, v, w)
-		if at := o.findExpiry(); w.KeepTTL && !at.IsZero() {
+		if w.KeepTTL && len(o.Siblings) > 0 {
 			req.query.Del("ttl")
-			req.query.Set("expires", at.UTC().Format(time.RFC3339Nano))
+			req.query.Set("expires", o.formatExpiry())
 		}
 		done, err := c.sendWrite(ctx, req)
 		if CodeOf(err) != kv.CodePrecondition || OutcomeOf(err) != kv.NotApplied || round == maxUpdateRounds {

@@ -377,7 +377,7 @@ func TestTypedOperationsOnRealNodes(t *testing.T) {
 func TestPutKeepsExpiryTime(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
-	for name, properties := range map[string]string{"plain": `{"n": 1}`, "homed": `{"home": true}`} {
+	for name, properties := range map[string]string{"plain": `{"n": 1, "ttl": 600}`, "homed": `{"home": true, "ttl": 600}`} {
 		if r := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/buckets/"+name, nil, strings.NewReader(properties)); r.status/100 != 2 {
 			t.Fatalf("%d %s", r.status, r.body)
 		}
@@ -387,6 +387,10 @@ func TestPutKeepsExpiryTime(t *testing.T) {
 			put := doRequest(t, http.MethodPut, url+"?overwrite=true&expires="+want, nil, strings.NewReader("v"))
 			if got := doRequest(t, http.MethodGet, url, nil, nil).header.Get("X-Starling-Expires"); got != want {
 				t.Errorf("%s, node %d: the value expires at %q, want %s; the write returned %d %s", name, i, got, want, put.status, put.body)
+			}
+			doRequest(t, http.MethodPut, url+"?overwrite=true&expires=never", nil, strings.NewReader("v"))
+			if got := doRequest(t, http.MethodGet, url, nil, nil); got.status != http.StatusOK || got.header.Get("X-Starling-Expires") != "" {
+				t.Errorf("%s, node %d: with never, the read returned %d and %v", name, i, got.status, got.header)
 			}
 			put = doRequest(t, http.MethodPut, url+"?overwrite=true&expires=2020-01-01T00:00:00Z", nil, strings.NewReader("v"))
 			if got := doRequest(t, http.MethodGet, url, nil, nil); put.status != http.StatusNoContent || got.status != http.StatusNotFound {

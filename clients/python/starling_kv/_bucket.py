@@ -11,7 +11,7 @@ from ._options import DeleteOptions, Duration, GetOptions, ListOptions, PutOptio
 from ._properties import BucketInfo, Properties, encode_properties, parse_bucket
 from ._runners import Items, Resolve, Steps
 from ._transport import CONTEXT, LONG_TIMEOUT, Call, Reply, Transport, back_off
-from ._values import Entry, Event, Sibling, Storable, Value, Written, expand_value, find_expiry, format_value_headers, parse_entry, parse_read
+from ._values import Entry, Event, Sibling, Storable, Value, Written, expand_value, format_expiry, format_value_headers, parse_entry, parse_read
 
 _MAX_UPDATE_ROUNDS = 16
 
@@ -77,8 +77,7 @@ class BaseBucket(Handle[R]):
             entry = parse_read(key, (yield from self._read_before_write(key, options)))
             value = expand_value((yield Resolve(change(list(entry.siblings)))))
             condition = {"if_match": entry.etag} if entry.siblings else {"if_none_match": "*"}
-            expires = find_expiry(entry) if keep_ttl else None
-            expiry = {"ttl": None, "expires": expires.isoformat()} if expires else {}
+            expiry = {"ttl": None, "expires": format_expiry(entry.siblings)} if keep_ttl and entry.siblings else {}
             try:
                 return (yield from self._write(key, value, {**options, **condition, **expiry, "context": entry.context}))
             except StarlingError as error:

@@ -54,7 +54,7 @@ class _ValueOptions(_DurabilityOptions, total=False):
 
 class UpdateOptions(_ValueOptions, total=False):
     keep_ttl: bool
-    """Keeps the key's expiry time. The option ttl then applies only if the key has none. This needs Starling 0.7."""
+    """Keeps the key's expiry time, or its lack of one. The option ttl then applies only to a new key. This needs Starling 0.7."""
 
 
 class _ReplaceOptions(WriteOptions, total=False):

@@ -88,10 +88,10 @@ def expand_value(value: Storable) -> Value:
     return value if isinstance(value, Value) else Value(to_bytes(value))
 
 
-def find_expiry(entry: Entry) -> datetime | None:
-    """Return when the last sibling expires, or None if one of them never does."""
-    times = [sibling.expires for sibling in entry.siblings if sibling.expires]
-    return max(times, default=None) if len(times) == len(entry.siblings) else None
+def format_expiry(siblings: list[Sibling]) -> str:
+    """Return when the last sibling expires, as the parameter expires."""
+    times = [sibling.expires for sibling in siblings if sibling.expires]
+    return max(times).isoformat() if len(times) == len(siblings) else "never"
 
 
 def format_value_headers(value: Value) -> dict[str, str | None]:

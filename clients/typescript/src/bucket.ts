@@ -11,7 +11,7 @@ import { type BucketInfo, encodeProperties, parseBucket, type Properties } from 
 import { backoffDelay, sleep } from "./time.js";
 import { LONG_TIMEOUT, type Reply, type Request, type Transport } from "./transport.js";
 import {
-  CONTEXT, type Entry, expandValue, findExpiry, formatValueHeaders, parseSibling, parseSiblings, parseVersion,
+  CONTEXT, type Entry, expandValue, formatExpiry, formatValueHeaders, parseSibling, parseSiblings, parseVersion,
   type Sibling, type Value, type ValueJSON, type Written,
 } from "./values.js";
 
@@ -56,14 +56,14 @@ export class Bucket {
   }
 
   /** With `expires`, the value expires at that time, and the option `ttl` is ignored. */
-  async #put(key: string, value: Value, options: PutOptions, expires?: Date): Promise<Written> {
+  async #put(key: string, value: Value, options: PutOptions, expires?: string): Promise<Written> {
     checkConditions(options);
     const full = expandValue(value);
     const { blind, exclusive, overwrite, ttl } = options;
     if (!("context" in options || blind || exclusive || overwrite)) {
       options = { ...options, context: parseVersion(await this.#readBeforeWrite(key, options, "*")).context };
     }
-    const query = expires ? { exclusive, expires: expires.toISOString() } : { exclusive, ttl: formatDuration(ttl) };
+    const query = expires ? { exclusive, expires } : { exclusive, ttl: formatDuration(ttl) };
     return this.#write(key, options, { method: "PUT", body: toBytes(full.data), headers: formatValueHeaders(full), query });
   }
 
@@ -92,7 +92,7 @@ export class Bucket {
       const reply = await this.#readBeforeWrite(key, options);
       const { context, etag } = parseVersion(reply);
       const siblings = parseSiblings(reply);
-      const expires = options.keepTTL ? findExpiry(siblings) : undefined;
+      const expires = options.keepTTL && siblings.length > 0 ? formatExpiry(siblings) : undefined;
       const value = await change(siblings);
       const condition = reply.status === 404 ? { ifNoneMatch: "*" } : { ifMatch: etag };
       try {

@@ -92,7 +92,7 @@ export interface DeleteOptions extends ReplaceOptions {
 }
 
 export interface UpdateOptions extends RequestOptions, Pick<PutOptions, "w" | "sync" | "sloppy" | "ttl"> {
-  /** Keeps the key's expiry time. `ttl` then applies only if the key has none. This needs Starling 0.7. */
+  /** Keeps the key's expiry time, or its lack of one. `ttl` then applies only to a new key. This needs Starling 0.7. */
   keepTTL?: boolean;
 }
 

@@ -85,10 +85,10 @@ export function expandValue(value: Value): FullValue {
   return value;
 }
 
-/** Returns when the last sibling expires, or undefined if one of them never does. */
-export function findExpiry(siblings: Sibling[]): Date | undefined {
+/** Returns when the last sibling expires, as the parameter `expires`. */
+export function formatExpiry(siblings: Sibling[]): string {
   const last = Math.max(...siblings.map(({ expires }) => expires?.getTime() ?? Infinity));
-  return Number.isFinite(last) ? new Date(last) : undefined;
+  return Number.isFinite(last) ? new Date(last).toISOString() : "never";
 }
 
 export function formatValueHeaders(value: FullValue): Record<string, string | undefined> {

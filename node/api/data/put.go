@@ -24,7 +24,7 @@ func (s *Service) putKey(x *httpd.Exchange) error {
 	if err := c.checkExclusive(); err != nil {
 		return err
 	}
-	put := coordinator.Put{ContentType: c.contentType, Meta: c.meta}
+	put := coordinator.Put{ContentType: c.contentType, Meta: c.meta, NoDefaultTTL: c.params.neverExpires}
 	if put.TTL, put.Expires, err = s.chooseExpiry(&c.params); err != nil {
 		return err
 	}
@@ -49,17 +49,17 @@ func (s *Service) putKey(x *httpd.Exchange) error {
 // chooseExpiry returns the fields TTL and Expires of a [coordinator.Put]. A time that has passed is valid, because a client
 // that keeps a value's expiry cannot prevent that.
 func (s *Service) chooseExpiry(p *keyParams) (ttl time.Duration, expires int64, err error) {
+	if p.ttl != 0 && (p.neverExpires || !p.expires.IsZero()) {
+		return 0, 0, httpd.BadRequest("parameters ttl and expires both set the expiry: remove one")
+	}
 	if p.expires.IsZero() {
 		return p.ttl, 0, nil
 	}
-	switch left := p.expires.Sub(s.Clock.Day()); {
-	case p.ttl != 0:
-		return 0, 0, httpd.BadRequest("parameters ttl and expires both set the expiry: remove one")
-	case left > coordinator.MaxTTL:
+	left := p.expires.Sub(s.Clock.Day())
+	if left > coordinator.MaxTTL {
 		return 0, 0, httpd.BadRequest("parameter expires: give a time within the next 10 years")
-	default:
-		return max(left.Truncate(time.Millisecond), coordinator.MinTTL), s.Clock.EndAt(p.expires.UnixMilli()), nil
 	}
+	return max(left.Truncate(time.Millisecond), coordinator.MinTTL), s.Clock.EndAt(p.expires.UnixMilli()), nil
 }
 
 // readWriteBody reads the body of a write, and fails if it is longer than limit bytes.
@@ -176,7 +176,9 @@ func (s *Service) putExclusive(x *httpd.Exchange, c *call, p *coordinator.Put) e
 		op.Ends = cmp.Or(p.Expires, s.Clock.EndAfter(p.TTL))
 	}
 	x.Attempted = true
-	done, err := s.KV.Mutate(c.ctx, c.newMutation([]coordinator.Op{op}))
+	m := c.newMutation([]coordinator.Op{op})
+	m.NoDefaultTTL = p.NoDefaultTTL
+	done, err := s.KV.Mutate(c.ctx, m)
 	if err != nil {
 		return err
 	}

@@ -87,8 +87,9 @@ paths:
           schema: Duration
           example: 30s
         - name: expires
-          description: Replaces `ttl` with a time. Send the `X-Starling-Expires` of a read to keep the expiry.
-          schema: {type: string, format: date-time}
+          description: Replaces `ttl` with a time, such as the `X-Starling-Expires` of a read. `never` overrides the bucket's default TTL.
+          schema: {type: string}
+          example: never
         - name: exclusive
           description: >-
             Writes only if the key has no value. Cannot be combined with a context, a condition or `overwrite`. To use the

@@ -118,13 +118,15 @@ func Timeout(v string) (time.Duration, error) {
 	return d, nil
 }
 
-// Expiry parses the time at which a value expires.
-func Expiry(v string) (time.Time, error) {
-	t, err := time.Parse(time.RFC3339, v)
-	if err != nil || t.Year() < 2000 {
-		return t, fmt.Errorf("%q: use a time such as 2030-01-31T12:00:00Z, as in the header X-Starling-Expires", v)
+// Expiry parses the time at which a value expires, or "never".
+func Expiry(v string) (t time.Time, isNever bool, err error) {
+	if v == "never" {
+		return t, true, nil
 	}
-	return t, nil
+	if t, err = time.Parse(time.RFC3339, v); err != nil || t.Year() < 2000 {
+		return t, false, fmt.Errorf("%q: use a time such as 2030-01-31T12:00:00Z, or never", v)
+	}
+	return t, false, nil
 }
 
 // TTL parses a time to live: a Go duration, or a whole number of seconds.
