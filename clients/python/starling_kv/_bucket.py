@@ -11,7 +11,19 @@ from ._options import DeleteOptions, Duration, GetOptions, ListOptions, PutOptio
 from ._properties import BucketInfo, Properties, encode_properties, parse_bucket
 from ._runners import Items, Resolve, Steps
 from ._transport import CONTEXT, LONG_TIMEOUT, Call, Reply, Transport, back_off
-from ._values import Entry, Event, Sibling, Storable, Value, Written, expand_value, format_expiry, format_value_headers, parse_entry, parse_read
+from ._values import (
+    Entry,
+    Event,
+    Sibling,
+    Storable,
+    Value,
+    Written,
+    expand_value,
+    format_expiry,
+    format_value_headers,
+    parse_entry,
+    parse_read,
+)
 
 _MAX_UPDATE_ROUNDS = 16
 
