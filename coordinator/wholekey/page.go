@@ -63,7 +63,7 @@ func EstimateListedLoad(k *coordinator.ListedKey) int {
 
 // EstimateLoad returns the load of the step's new data. A page inspects only one key for each write, so a step with more keys counts
 // as large.
-func (s Step) EstimateLoad() int {
+func (s *Step) EstimateLoad() int {
 	if len(s.Changes)+len(s.Reserve) > 1 || s.Journal != 0 {
 		return MaxLoad
 	}

@@ -327,9 +327,7 @@ func (c *backupRestoreCmd) restore(
 	if options.Newer, err = target.findNewerRestores(ctx, v, options, restored, env.Stderr); err != nil {
 		return out, err
 	}
-	// While an operator fills gaps, advice on replacing the target's data would do harm. A restore that has finished left no gaps.
-	fillsGaps := c.OnlyLost || (len(options.Newer) > 0 && suspended)
-	if options.TargetBucket == "" && !fillsGaps && c.hasData(ctx, target, options.Only) {
+	if c.needsAdvice(options, suspended) && c.hasData(ctx, target, options.Only) {
 		base.Printf(env.Stderr, "note: the target has data, and a restore neither removes nor overwrites any: %s\n",
 			c.adviseReplacement(options.Manifest, options.Only, target.ID()))
 	}
@@ -362,6 +360,13 @@ func (c *backupRestoreCmd) restore(
 		RestoreResult: got, ID: options.ID, DryRun: c.DryRun, Created: created, Tokens: tokens, Gaps: gaps, Older: recordNames(got.Older),
 		Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed), Skipped: target.listSkipped(),
 	}, nil
+}
+
+// needsAdvice reports whether the operator may want to replace the target's data. That advice would do harm while the operator fills
+// the gaps that an unfinished restore of a newer backup has left.
+func (c *backupRestoreCmd) needsAdvice(options repository.RestoreOptions, hasUnfinishedRestore bool) bool {
+	fillsGaps := c.OnlyLost || (len(options.Newer) > 0 && hasUnfinishedRestore)
+	return options.TargetBucket == "" && !fillsGaps
 }
 
 // hasData reports whether the selected keys exist in the cluster or, without a selection, any record does. It returns false if it
