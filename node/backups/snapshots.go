@@ -165,10 +165,10 @@ func (b *Service) takeSnapshot(ctx context.Context, partitions []uint16, mayRedi
 	if err != nil {
 		return nil, nil, err
 	}
-	homed := b.findHomedFactors()
+	homed, byBucket := b.findHomedFactors()
 	for i, p := range partitions {
 		looks[i].Tree = trees[i]
-		looks[i].NoQuorumN = b.findFactorsWithoutQuorum(p, homed, looks[i].Unreachable)
+		looks[i].NoQuorumN = widenToBuckets(b.findFactorsWithoutQuorum(p, homed, looks[i].Unreachable), byBucket)
 		hasQuorum := looks[i].NoQuorumN == 0
 		if !hasQuorum && looks[i].NoQuorumN == homed {
 			continue
@@ -189,14 +189,27 @@ func (b *Service) takeSnapshot(ctx context.Context, partitions []uint16, mayRedi
 	return after, looks, nil
 }
 
-// findHomedFactors returns the current and former replication factors of all linearizable buckets.
-func (b *Service) findHomedFactors() (factors bucket.Factors) {
+// findHomedFactors returns the current and former replication factors of all linearizable buckets, together and for each.
+func (b *Service) findHomedFactors() (all bucket.Factors, byBucket []bucket.Factors) {
 	for _, e := range b.cfg.Buckets().All() {
 		if e.HasHomes && !e.Deleted {
-			factors |= e.Factors | bucket.FactorsOf(cmp.Or(e.N, b.cfg.DefaultN))
+			factors := e.Factors | bucket.FactorsOf(cmp.Or(e.N, b.cfg.DefaultN))
+			all, byBucket = all|factors, append(byBucket, factors)
 		}
 	}
-	return factors
+	return all, byBucket
+}
+
+// widenToBuckets adds the other factors of each bucket that has one of the given ones. After a change of n, one transaction can cover
+// records with the old and the new factor. A restore point that advanced only some of them would split it.
+func widenToBuckets(factors bucket.Factors, byBucket []bucket.Factors) bucket.Factors {
+	widened := factors
+	for _, own := range byBucket {
+		if own&factors != 0 {
+			widened |= own
+		}
+	}
+	return widened
 }
 
 // findFactorsWithoutQuorum returns those of the given replication factors for which mergedQuorum is false.

@@ -16,3 +16,13 @@ func TestOtherHomeWidensQuorumGap(t *testing.T) {
 		}
 	}
 }
+
+func TestQuorumGapDoesNotSplitBucket(t *testing.T) {
+	three, five := bucket.FactorsOf(3), bucket.FactorsOf(5)
+	for isSplit, byBucket := range map[bool][]bucket.Factors{false: {three, five}, true: {three | five}} {
+		s := addQuorumGap(backup.Summary{NoQuorumN: widenToBuckets(five, byBucket), Unread: backup.Unread{N: five}})
+		if s.HasWholeGap() != isSplit {
+			t.Errorf("with the factors %v, the gap covers the whole partition: %t", byBucket, s.HasWholeGap())
+		}
+	}
+}
