@@ -620,7 +620,8 @@ func (b *creation) putManifest(ctx context.Context, name string, sealed []byte, 
 
 // claimID stores a claim, and returns all claims and manifests.
 func (v *Repository) claimID(ctx context.Context, claim string) ([]File, error) {
-	if err := v.Put(ctx, claim, nil); err != nil {
+	// An empty upload would have no Content-Length, which some stores require.
+	if err := v.Put(ctx, claim, []byte("\n")); err != nil {
 		return nil, err
 	}
 	claims, err := v.listFiles(ctx, claimDir) // first, because a claim is removed once its manifest is stored
