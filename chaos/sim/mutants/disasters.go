@@ -41,6 +41,12 @@ func disasterBugs() []plantedBug {
 		plant("a standby waits for the one node that holds keys with n=1", "a gap affects only the records that were not read", "10698",
 			edit{repository + "tail.go", "|| isMinorGap(c.Partial, r.defaultN)", "|| false"}),
 		{
+			name: "a gap covers only the older n of a linearizable bucket", breaks: "a backup shows each group as it was at one moment",
+			pkg: "./node/backups", test: "TestQuorumGapDoesNotSplitBucket", file: "node/backups/snapshots.go",
+			old: "widened |= own",
+			new: "widened |= own & factors",
+		},
+		{
 			name: "in a disaster, two backups get one ID", breaks: "an ID selects its backup",
 			pkg: "./internal/backup/repository", test: "TestConcurrentBackupsGetDifferentIDs", file: repository + "create.go",
 			old: "if len(rivals) == 0 {",

@@ -1,8 +1,22 @@
 package main
 
-// trackingBugs lists bugs in the invalidation of client-side caches.
+// trackingBugs lists bugs in the invalidation of client-side caches, and in the slots on which those of cluster clients rely.
 func trackingBugs() []plantedBug {
 	return []plantedBug{
+		{
+			name: "a Redis cluster has no spare", breaks: "a restart looks like a failover",
+			pkg: "./node/resp/roster", test: "TestSpareReplacesFailedNode",
+			file: "node/resp/roster/slots.go",
+			old:  "max(min(len(ready), 2), len(ready)-1)",
+			new:  "len(ready)",
+		},
+		{
+			name: "a list of slots omits the spare", breaks: "a list from a healthy cluster finds all keys",
+			pkg: "./node/resp/roster", test: "TestListWithSpareNeedsNoRefresh",
+			file: "node/resp/roster/history.go",
+			old:  "slices.Concat(r.Slots, r.AddSpareSlots())",
+			new:  "slices.Concat(r.Slots)",
+		},
 		{
 			name: "an invalidation overtakes a reply", breaks: "a cached value is invalidated after its key changes",
 			pkg: "./node/resp/tracking", test: "TestInvalidationFollowsTheReply",
