@@ -127,6 +127,7 @@ type bulkRun struct {
 	repository *repository.Repository
 	past       *backup.Manifest // the backup of all keys
 	empty      *cluster         // receives a restore
+	began      time.Time        // the start of the current measurement
 }
 
 func countRoundTrips(t *testing.T, d dataset, keys int) map[string]int {
@@ -144,9 +145,9 @@ func countRoundTrips(t *testing.T, d dataset, keys int) map[string]int {
 				c.prepare(r)
 			}
 			r.pass(3 * time.Second) // the previous writes reach all replicas
-			began := time.Now()
+			r.began = time.Now()
 			c.run(r)
-			counts[c.name] = int(time.Since(began) / roundTrip)
+			counts[c.name] = int(time.Since(r.began) / roundTrip)
 		}
 	})
 	if t.Failed() {
@@ -313,6 +314,10 @@ func (r *bulkRun) refill() {
 // join starts a fourth node, which the members admit by themselves.
 func (r *bulkRun) join() {
 	r.startNode(4)
+	r.await("the admission", func() bool {
+		return slices.ContainsFunc(r.members, func(m *member) bool { return m.Rebalancing() != nil })
+	})
+	r.began = time.Now() // the wait for the admission depends on the phase of a timer, and not on the keys
 	r.awaitMembers(4)
 	if moved := r.countRecords(r.members[3]); moved < r.keys/2 {
 		r.t.Fatalf("the new node has only %d records", moved)
