@@ -23,17 +23,23 @@ public class RedissonRounds {
 
     public static void main(String[] args) {
         Workload workload = null;
+        List<RedissonClient> clients = List.of();
         for (Scanner in = new Scanner(System.in); in.hasNextInt(); ) {
             int round = in.nextInt();
             try {
                 if (workload == null) { // the first attempt can time out while the JVM loads classes
-                    List<RedissonClient> clients = List.of(connect(args), connect(args));
+                    clients = List.of(connect(args), connect(args));
                     workload = args[0].equals("redisson-maps") ? new CachedMaps(clients) : new Locks(clients);
                 }
                 workload.runRound(round);
                 System.out.println(round);
             } catch (AssertionError | Exception e) {
                 System.out.println((e instanceof AssertionError ? "wrong: " : "") + e.toString().replace('\n', ' '));
+                // Only an upgrade sets this variable. Its guide says to restart a program that reports this error.
+                if (System.getenv("SHARDED_SUBSCRIPTIONS") != null && e.toString().contains("RedisClient is shutdown")) {
+                    clients.forEach(RedissonClient::shutdown);
+                    workload = null;
+                }
             }
         }
         System.exit(0);
@@ -85,7 +91,7 @@ public class RedissonRounds {
 
     /** The threads of two clients lose no update of counters that only the locks protect. */
     private record Locks(List<RedissonClient> clients) implements Workload {
-        private static final List<String> NAMES = List.of("lock{a}", "lock{b}", "lock{c}"); // each of three nodes serves one
+        private static final List<String> NAMES = List.of("lock{a}", "lock{b}", "lock{c}"); // each node but the spare serves one or more
 
         public void runRound(int round) throws Exception {
             int[] counts = new int[NAMES.size()];
