@@ -46,16 +46,17 @@ func TestFloodsShareSlotsAndSpareSmallUser(t *testing.T) {
 		var served [3]atomic.Int64
 		var crowd sync.WaitGroup
 		for user, clients := range []int{1000, 300, 2} {
-			for range clients {
+			for i := range clients {
+				offset := time.Duration(3*i + user) // events at the same instant would make the shares depend on the scheduler
 				crowd.Go(func() {
-					for time.Since(begun) < 2*maxWait {
+					for time.Sleep(offset); time.Since(begun) < 2*maxWait; {
 						waited, ok := l.acquire(fairshare.User(user), maxWait, nil)
 						if user == 2 && waited > 2*serviceTime {
 							t.Errorf("the small user waited for %v", waited)
 						}
 						if ok {
 							served[user].Add(1)
-							time.Sleep(serviceTime)
+							time.Sleep(serviceTime - offset)
 							l.release(fairshare.User(user))
 						}
 					}
