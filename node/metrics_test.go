@@ -28,7 +28,7 @@ import (
 	"github.com/starling-kv/starling/node/core"
 )
 
-var update = flag.Bool("update", false, "regenerate the metric reference in docs/metrics.md")
+var update = flag.Bool("update", false, "regenerate the metric reference in docs/reference/metrics.md")
 
 // The reference lists every metric of a running node, and the dashboard and the alerts use only those. Operators depend on
 // the names and labels, so the page must only gain rows.
@@ -50,7 +50,7 @@ func TestMetricReference(t *testing.T) {
 	scrapeUntil(t, nodes[0], "starling_whatif_write_p99_seconds{")
 	scrapeUntil(t, nodes[0], "starling_coordinator_peer_p98_seconds{peer=\"n")
 	res := scrapeUntil(t, nodes[0], "starling_antientropy_oldest_clean_seconds ")
-	docstest.Check(t, "../docs/metrics.md", formatMetricReference(t, nodes[0]), *update)
+	docstest.Check(t, "../docs/reference/metrics.md", formatMetricReference(t, nodes[0]), *update)
 	for _, file := range []string{"grafana.json", "alerts.yml"} {
 		for _, name := range regexp.MustCompile(`(starling|process|go)_\w+`).FindAllString(readDeployFile(t, file), -1) {
 			if !strings.Contains(res.body, "# TYPE "+strings.TrimSuffix(strings.TrimSuffix(name, "_bucket"), "_count")+" ") {

@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-var update = flag.Bool("update", false, "regenerate the tables in docs/complexity.md")
+var update = flag.Bool("update", false, "regenerate the tables in docs/reference/complexity.md")
 
 // withoutData lists the commands and routes that use no keys, and so have nothing to measure.
 var withoutData = append(strings.Fields(`ACL ASKING AUTH CLIENT CLUSTER COMMAND CONFIG DISCARD ECHO FUNCTION HELLO INFO MODULE MULTI PING
@@ -35,7 +35,7 @@ func TestComplexityReference(t *testing.T) {
 	text := "## Redis commands\n\n" + formatTables("commands", redisStatements) +
 		"## HTTP routes\n\n" + formatTables("routes", httpStatements) +
 		"## Requests that use no keys\n\nThese are O(1) in the stored data: " + docstest.Code(withoutData...) + "."
-	docstest.Check(t, "../../docs/complexity.md", text, *update)
+	docstest.Check(t, "../../docs/reference/complexity.md", text, *update)
 }
 
 // listRequests returns the names of all commands and data routes. The value is true for commands that are flagged as using keys.

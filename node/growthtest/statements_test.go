@@ -2,7 +2,7 @@ package growthtest
 
 import "math"
 
-// A statement gives the complexity of the commands or routes in its examples. It is one row of docs/complexity.md.
+// A statement gives the complexity of the commands or routes in its examples. It is one row of docs/reference/complexity.md.
 type statement struct {
 	heading  string // begins a new table
 	cost     complexity

@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/queues"
 )
 
-// commandFamilies returns the commands that every mode has, in the order in which docs/redis-reference.md lists them.
+// commandFamilies returns the commands that every mode has, in the order in which docs/reference/redis.md lists them.
 func commandFamilies() []command.Family {
 	return []command.Family{
 		{Name: "string", Title: "Strings", Commands: datatypes.StringCommands},

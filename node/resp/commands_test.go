@@ -12,11 +12,11 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-var update = flag.Bool("update", false, "regenerate the command table in docs/redis-reference.md")
+var update = flag.Bool("update", false, "regenerate the command table in docs/reference/redis.md")
 
-// TestCommandReference checks that the command table in docs/redis-reference.md matches the code.
+// TestCommandReference checks that the command table in docs/reference/redis.md matches the code.
 func TestCommandReference(t *testing.T) {
-	docstest.Check(t, "../../docs/redis-reference.md", commandsTable()+skippedTable(t), *update)
+	docstest.Check(t, "../../docs/reference/redis.md", commandsTable()+skippedTable(t), *update)
 }
 
 func listAllFamilies() []command.Family {

@@ -19,9 +19,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-var update = flag.Bool("update", false, "regenerate the table in docs/errors.md")
+var update = flag.Bool("update", false, "regenerate the table in docs/reference/errors.md")
 
-// Whether a write that failed with a code may have been applied. docs/errors.md explains these words.
+// Whether a write that failed with a code may have been applied. docs/reference/errors.md explains these words.
 const (
 	never    = "no"
 	rarely   = "rarely"
@@ -133,7 +133,7 @@ func TestErrorReference(t *testing.T) {
 		})
 	}
 	header := []string{"Status", "Code", "Meaning", "Write applied?", "Retry the same request?"}
-	docstest.Check(t, "../../../docs/errors.md", docstest.Table(header, rows), *update)
+	docstest.Check(t, "../../../docs/reference/errors.md", docstest.Table(header, rows), *update)
 }
 
 // findErrorCodes returns each declared error code with its HTTP statuses in ascending order. A status comes from the

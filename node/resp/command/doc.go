@@ -14,7 +14,7 @@
 // # Adding a command
 //
 // Add a [Spec] to the list of its family, such as HashCommands in package datatypes. A new family also goes
-// into commandFamilies in package resp. Dispatch, authorization, COMMAND and the table in docs/redis-reference.md
+// into commandFamilies in package resp. Dispatch, authorization, COMMAND and the table in docs/reference/redis.md
 // follow from the Spec. Describe any difference from Redis in [Spec.Differs], and add a test to package
 // resptest, which runs commands on a real node in both protocol versions.
 //

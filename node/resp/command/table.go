@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Spec describes one command. Dispatch, authorization, the COMMAND command and the table in docs/redis-reference.md are
+// Spec describes one command. Dispatch, authorization, the COMMAND command and the table in docs/reference/redis.md are
 // all derived from it.
 type Spec struct {
 	Name    string // the command's name in lower case
@@ -17,7 +17,7 @@ type Spec struct {
 	Flags   Flags
 	Keys    KeySpec
 	Summary string
-	// Differs describes how the command differs from Redis, as a sentence for docs/redis-reference.md.
+	// Differs describes how the command differs from Redis, as a sentence for docs/reference/redis.md.
 	Differs string
 	Run     func(*Call) error
 	// Since is the release that all nodes must run for the command to exist, or 0. Give it to all commands of a feature, including
@@ -138,7 +138,7 @@ func findSortKeys(args [][]byte) []int {
 // Family is a set of related Redis commands, such as those on hashes.
 type Family struct {
 	Name     string // name of the family in COMMAND DOCS and ACL CAT
-	Title    string // heading in docs/redis-reference.md
+	Title    string // heading in docs/reference/redis.md
 	Commands []Spec
 }
 

@@ -15,7 +15,7 @@ import (
 // Hashes, sets and sorted sets store each field or member as an item: a separate record under the key. The
 // functions in this file read, list, sample and remove items. Listings are in bytewise order of the names.
 
-// Differences from Redis, for the table in docs/redis-reference.md.
+// Differences from Redis, for the table in docs/reference/redis.md.
 const (
 	noteSorted       = "Items are sorted by name."
 	noteIntegerRange = "Integers range from -2^59 to 2^59."

@@ -42,7 +42,7 @@ func TestCommandReference(t *testing.T) {
 	}
 	text := docstest.Table([]string{"Purpose", "Commands"}, index) + "## Exit codes\n\n" + exitCodeTable() +
 		"## Shared flags\n\n" + formatSharedFlags(t, root) + page.body.String()
-	docstest.Check(t, "../../../../docs/cli.md", text, *update)
+	docstest.Check(t, "../../../../docs/reference/cli.md", text, *update)
 }
 
 func TestConfigurationReference(t *testing.T) {
@@ -69,7 +69,7 @@ func TestConfigurationReference(t *testing.T) {
 		fmt.Fprintf(&page, "## %s\n\n%s%s", group.heading(), formatHelp(group.Description),
 			docstest.Table([]string{"File key", "Flag and variable", "Default", "Scope", "Meaning"}, rows))
 	}
-	docstest.Check(t, "../../../../docs/configuration.md", page.String(), *update)
+	docstest.Check(t, "../../../../docs/reference/configuration.md", page.String(), *update)
 }
 
 // Each command's help lists its own flags before the shared ones, and shows defaults that a placeholder would hide.

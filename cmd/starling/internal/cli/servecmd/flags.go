@@ -2,7 +2,7 @@ package servecmd
 
 import "time"
 
-// The types in this file hold the settings of a node. Each type is one section of serve --help and of docs/configuration.md.
+// The types in this file hold the settings of a node. Each type is one section of serve --help and of docs/reference/configuration.md.
 // A help text ends in "Default: ..." if the default is not a constant. Each setting declares its scope in internal/setting.
 
 type nodeFlags struct {
