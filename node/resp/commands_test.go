@@ -59,7 +59,7 @@ func skippedTable(t *testing.T) string {
 		t.Fatal(err)
 	}
 	var out strings.Builder
-	out.WriteString("\nRedis 7.0's own tests for lists and streams [pass](../bench/queues/README.md#redis-own-tests), " +
+	out.WriteString("\nRedis 7.0's own tests for lists and streams [pass](../../bench/queues/README.md#redis-own-tests), " +
 		"except for those that need replication or restart the server, and the following:\n\n| tests | why they do not apply |\n|---|---|\n")
 	for _, block := range strings.Split(strings.TrimSpace(string(b)), "\n\n")[1:] {
 		lines := strings.Split(block, "\n")
