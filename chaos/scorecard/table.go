@@ -14,13 +14,12 @@ import (
 const (
 	startMarker = "<!-- scorecard: written by `make chaos ROW=n`, never by hand -->\n"
 	endMarker   = "<!-- end of the scorecard -->\n"
-	tableHeader = "| promise | result | verdict | commit | later short run | command |\n|---|---|---|---|---|---|\n"
+	tableHeader = "| promise | result | verdict | commit | command |\n|---|---|---|---|---|\n"
 )
 
 // resultCells holds the Markdown text of the table cells that a run of a row determines.
 type resultCells struct {
 	headline, verdict, commit string
-	laterRun                  string // the commit and verdict of a later run that has not replaced this result
 }
 
 // isFullResult reports whether the cells come from a run at the full size in which the guarantee held.
@@ -34,12 +33,11 @@ func (c resultCells) addResult(later resultCells) resultCells {
 	if !c.isFullResult() || later.isFullResult() || strings.HasPrefix(later.verdict, failedVerdict) {
 		return later
 	}
-	c.laterRun = later.commit + ": " + later.verdict
 	return c
 }
 
 // tableLine matches a line of the table, and captures its result cells and its row number.
-var tableLine = regexp.MustCompile("(?m)^\\| .* \\| (.*) \\| (.*) \\| (.*) \\| (.*) \\| `make chaos ROW=(\\d+)` \\|$")
+var tableLine = regexp.MustCompile("(?m)^\\| .* \\| (.*) \\| (.*) \\| (.*) \\| `make chaos ROW=(\\d+)` \\|$")
 
 // updateTable writes results, indexed by row number, into the table of the Markdown file at path. It is safe
 // to call from several goroutines or processes: each call rereads the file under a lock, and replaces it
@@ -78,8 +76,8 @@ func rewriteTable(page string, all []row, results map[int]resultCells) (string, 
 	}
 	cells := make(map[int]resultCells)
 	for _, m := range tableLine.FindAllStringSubmatch(table, -1) {
-		number, _ := strconv.Atoi(m[5]) // the pattern matches only digits
-		cells[number] = resultCells{m[1], m[2], m[3], m[4]}
+		number, _ := strconv.Atoi(m[4]) // the pattern matches only digits
+		cells[number] = resultCells{m[1], m[2], m[3]}
 	}
 	for number, c := range results {
 		cells[number] = cells[number].addResult(c)
@@ -87,8 +85,8 @@ func rewriteTable(page string, all []row, results map[int]resultCells) (string, 
 	var b strings.Builder
 	for _, r := range all {
 		c := cells[r.number]
-		fmt.Fprintf(&b, "| %s | %s | %s | %s | %s | `make chaos ROW=%d` |\n",
-			escapeCell(r.promise), c.headline, cmp.Or(c.verdict, "never ran"), c.commit, c.laterRun, r.number)
+		fmt.Fprintf(&b, "| %s | %s | %s | %s | `make chaos ROW=%d` |\n",
+			escapeCell(r.promise), c.headline, cmp.Or(c.verdict, "never ran"), c.commit, r.number)
 	}
 	return before + startMarker + "\n" + tableHeader + b.String() + "\n" + endMarker + after, nil
 }
