@@ -8,7 +8,7 @@ import "time"
 // a request that has waited for long would serve no more requests, and make many of them slow. After a burst, however, few
 // new requests arrive, and the node would idle until the waiting ones are refused.
 type backlogTrend struct {
-	hasSpareCapacity bool // the result of the last period
+	sparePeriods int // how many periods in a row have left capacity unused
 
 	begun    time.Time     // of the current period
 	length   int           // of the queue when the period began
@@ -19,8 +19,13 @@ type backlogTrend struct {
 	isIdle   bool // whether at most a quarter of the slots have been in use since then
 }
 
-// maxIdle is how long the node may be idle within one period before it counts as having spare capacity.
-const maxIdle = targetWait / 2
+const (
+	// maxIdle is how long the node may be idle within one period before that period counts as leaving capacity unused.
+	maxIdle = targetWait / 2
+	// minSparePeriods is how many such periods in a row show that the overload is over. On an overloaded machine, new
+	// requests often pause for one or two, because the clients or this process wait for a CPU.
+	minSparePeriods = 3
+)
 
 // observeQueue accounts for the time since its last call, and begins a new period if one is due.
 func (t *backlogTrend) observeQueue(now time.Time, length int) {
@@ -29,11 +34,16 @@ func (t *backlogTrend) observeQueue(now time.Time, length int) {
 	}
 	switch t.observed = now; {
 	case t.idle >= maxIdle:
-		t.hasSpareCapacity = true
+		t.sparePeriods++
 	case now.Sub(t.begun) < targetWait || t.admitted == 0:
 		return
-	default: // new requests have replaced at most three quarters of the admitted ones
-		t.hasSpareCapacity = 4*(t.length-length) >= t.admitted
+	case 4*(t.length-length) >= t.admitted: // new requests have replaced at most three quarters of the admitted ones
+		t.sparePeriods++
+	default:
+		t.sparePeriods = 0
 	}
 	t.begun, t.length, t.admitted, t.idle = now, length, 0, 0
 }
+
+// hasSpareCapacity reports whether requests that have waited for long should get the free slots.
+func (t *backlogTrend) hasSpareCapacity() bool { return t.sparePeriods >= minSparePeriods }

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// serviceTime lets a limiter at its lowest limit serve 6,400 requests a second.
+// serviceTime lets a limiter at its lowest limit serve 12,800 requests a second.
 const serviceTime = 5 * time.Millisecond
 
 func newLaggingLimiter() *limiter {
@@ -64,24 +64,28 @@ func TestBurstLeavesNoSlotIdle(t *testing.T) {
 
 // Each client sends its next request shortly after a response, so slots are often free while only old requests wait.
 func TestLastingOverloadKeepsAdmittedRequestsFast(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		l, begun := newLaggingLimiter(), time.Now()
-		var served, slow atomic.Int64
-		var crowd sync.WaitGroup
-		for i := range 2000 {
-			crowd.Go(func() {
-				for ; time.Since(begun) < 4*time.Second; time.Sleep(time.Duration(i) * time.Microsecond) {
-					waited, ok := serveRequest(l)
-					if at := time.Since(begun); ok && at > time.Second && at < 4*time.Second {
-						if served.Add(1); waited > targetWait {
-							slow.Add(1)
+	const pauseEvery = 500 * time.Millisecond
+	for _, pause := range []time.Duration{0, 2 * maxIdle} { // of all clients together, as when their machine is busy
+		synctest.Test(t, func(t *testing.T) {
+			l, begun := newLaggingLimiter(), time.Now()
+			var served, slow atomic.Int64
+			var crowd sync.WaitGroup
+			for i := range 2000 {
+				crowd.Go(func() {
+					for ; time.Since(begun) < 4*time.Second; time.Sleep(time.Duration(i) * time.Microsecond) {
+						time.Sleep(pause - time.Since(begun)%pauseEvery)
+						waited, ok := serveRequest(l)
+						if at := time.Since(begun); ok && at > time.Second && at < 4*time.Second {
+							if served.Add(1); waited > targetWait {
+								slow.Add(1)
+							}
 						}
 					}
-				}
-			})
-		}
-		if crowd.Wait(); served.Load() < 17000 || slow.Load() > served.Load()/200 {
-			t.Errorf("%d requests were served in three seconds, %d of them late", served.Load(), slow.Load())
-		}
-	})
+				})
+			}
+			if crowd.Wait(); served.Load() < 17000 || slow.Load() > served.Load()/200 {
+				t.Errorf("with pauses of %v, %d requests were served in three seconds, %d of them late", pause, served.Load(), slow.Load())
+			}
+		})
+	}
 }
