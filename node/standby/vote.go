@@ -39,7 +39,7 @@ type vote struct {
 	// SmallN is the result of [mirror.collectSmallN] for Point, if HasData is set.
 	SmallN bucket.Factors `json:"small_n,omitempty"`
 	// Ranks holds, if HasData is set, the node's position among the replicas of each partition at the promotion. It is 1 if the
-	// node had all records of the partition, and 0 if it was no replica. Release 0.6 omits it.
+	// node had all records of the partition, and 0 if it was not a replica. Release 0.6 omits it.
 	Ranks []uint8 `json:"ranks,omitempty"`
 }
 

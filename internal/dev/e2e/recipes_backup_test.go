@@ -15,6 +15,13 @@ var backupScenarios = map[string]scenario{
 	"Back up to S3":            restoreAfterRecipe("s3://backups/shop"),
 	"Schedule nightly backups": restoreAfterRecipe("s3://backups/shop --with-tokens"),
 	"Encryption":               restoreAfterRecipe("/backup/shop-encrypted --key-file shop.key"),
+	"Verify a backup": func(r *rehearsal) {
+		r.start(1)
+		r.createBackup()
+		r.runRest()
+		r.loseCluster()
+		r.run("starling backup restore /backup/shop")
+	},
 	"Prepare": func(r *rehearsal) {
 		r.start(1)
 		recipes := readRecipes(r.t)
@@ -45,6 +52,14 @@ var backupScenarios = map[string]scenario{
 		r.createBackup()
 		r.run("starling delete carts/ann; starling put carts/bob newer")
 		r.want = r.readData()
+	},
+	"Restore deleted data": func(r *rehearsal) {
+		r.start(1)
+		r.examples["2026-12-20T0300"] = r.createBackup()
+		r.run("redis-cli -p 8751 del user:ann")
+		r.want = r.readData()
+		r.run("starling delete carts --prefix eu/ --yes")
+		r.createBackup()
 	},
 	"Restore a bucket, a Redis database or some keys": func(r *rehearsal) {
 		r.start(1)
@@ -86,6 +101,12 @@ var backupScenarios = map[string]scenario{
 		r.runRest()
 		r.run(`for pack in /backup/shop/packs/*; do python3 program.py $pack; done >values
 			test $(grep -c "^carts \(.*\) value b'tea for \1'$" values) = 17`)
+	},
+	"Export files": func(r *rehearsal) {
+		requirePrograms(r.t, "jq")
+		r.start(1)
+		r.run("starling export carts >carts.jsonl")
+		r.run(r.commands[0].text + ` | grep -Fx '{"key":"eu/tags","member":"paid"}'`)
 	},
 
 	"Undo a bad deploy in one prefix": func(r *rehearsal) {
@@ -131,6 +152,14 @@ var backupScenarios = map[string]scenario{
 	"Continuous backup": func(r *rehearsal) {
 		r.start(1)
 		r.runThrough("follow")
+		r.storePoint()
+		r.runRest()
+		r.loseCluster()
+		r.run("starling backup restore /backup/shop --at latest")
+	},
+	"Restore to a time": func(r *rehearsal) {
+		r.start(1)
+		r.startFollower("starling backup follow /backup/shop")
 		r.examples["2026-12-31T14:05:00Z"] = r.storePoint()
 		r.run("starling put carts/ann too-late")
 		r.follower.awaitPoint()

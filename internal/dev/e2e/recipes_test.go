@@ -20,7 +20,7 @@ import (
 )
 
 // A recipe is a section of one of these pages that has commands or numbered steps.
-var recipePages = []string{"backup", "rewind", "continuous-backup", "copies", "recovery", "disaster-recovery"}
+var recipePages = []string{"backup", "restore", "copies", "recovery", "reference/recovery", "reference/formats"}
 
 // A scenario causes the failure that a recipe is for, and performs the steps that the page gives only in prose. Any commands that it
 // has not run from the page run afterward. The cluster must then have the data in [rehearsal.want].
@@ -84,6 +84,9 @@ func readRecipes(t *testing.T) map[string][]pageCommand {
 				return block.String()
 			}))
 			for _, m := range fencedProgram.FindAllStringSubmatch(section, -1) {
+				if m[1] == "json" { // sample data
+					continue
+				}
 				if m[1] != "python" {
 					t.Fatalf("docs/%s.md has a fenced block that would not be run: indent commands by four spaces", page)
 				}

@@ -23,7 +23,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// linkedFeatures follows the table of features in docs/links.md. Each row has its own bucket, $B, and directory, $D.
+// linkedFeatures follows the table "Features of a linked bucket" in docs/reference/recovery.md. Each row has its own bucket, $B, and
+// directory, $D.
 //
 // A line names the cluster, and then a command, an HTTP request, or one of the actions of [featureRow.perform]. It must succeed,
 // unless it ends in an expectation:
