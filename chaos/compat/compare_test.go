@@ -59,8 +59,8 @@ func (o observation) addJSON(path string, value any) {
 }
 
 var (
-	// ignoredField matches the fields whose presence depends on timing, or on the length of a message.
-	ignoredField = regexp.MustCompile(`(^|\.)(acked|failed|unheard|unread)\.|^(Content-Length|retried_attempts)$`)
+	// ignoredField matches the fields whose presence depends on timing or on the length of a message, and advice for people.
+	ignoredField = regexp.MustCompile(`(^|\.)(acked|failed|unheard|unread)\.|^(Content-Length|retried_attempts|X-Starling-Advice)$`)
 	// randomField matches the fields whose values differ from run to run.
 	randomField = regexp.MustCompile(`(?i)(^|[.-])(message|error|context|etag|date|modified|expires|acked|write.id|session|cursor|dot|` +
 		`sibling|seconds|files_per_second)$`)

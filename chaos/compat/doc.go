@@ -24,7 +24,7 @@
 // # Comparison
 //
 // A step yields its result (a status, exit code or Redis reply), its headers, and its output, which is split into fields if it
-// is JSON. Error messages may change, so they are left out. Times, contexts and other random values must only be present.
+// is JSON. Error messages and advice may change, so they are left out. Times, contexts and other random values must only be present.
 //
 // No step may depend on timing or on the placement of keys. Most buckets therefore have n=5: the node that receives the
 // requests then coordinates every write, and the node that is down is a replica of every key.

@@ -315,19 +315,19 @@ func (in *Request) markRetry(r kv.Record) kv.Record {
 // checkKeyLimits refuses a write that takes a key beyond the limits on siblings or size. A write that
 // increases neither always passes, so that clients can resolve conflicts.
 func checkKeyLimits(key kv.Key, old, next kv.Record, maxSiblings int) error {
+	const remedy = "read it and write the merged value with the context of that read, or replace all values with overwrite=true"
 	// The sibling limit does not apply to items with very long names, because part of such a name is stored
 	// as an extra sibling.
 	if len(next.Live) > max(maxSiblings, len(old.Live)) && !key.HasLongName() {
 		return &kv.Error{
 			Code: kv.CodeTooManySiblings, Outcome: kv.NotApplied,
-			Message: fmt.Sprintf("%v has %d siblings: read it and write the merged value with the context of that read", key, len(old.Live)),
+			Message: fmt.Sprintf("%v has %d siblings: %s", key, len(old.Live), remedy),
 		}
 	}
 	if next.Bytes() > max(message.ObjectBytes, old.Bytes()) {
 		return &kv.Error{
 			Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-			Message: fmt.Sprintf("the siblings of %v would exceed %d bytes in total: read it and write the merged value "+
-				"with the context of that read", key, message.ObjectBytes),
+			Message: fmt.Sprintf("the siblings of %v would exceed %d bytes in total: %s", key, message.ObjectBytes, remedy),
 		}
 	}
 	return nil

@@ -41,19 +41,22 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 		"No. Read the key again, or watch without the cursor.",
 	},
 	"context_expired": {never, "`X-Starling-Context` is too old.", "No. Read the key again."},
-	"no_access":       {never, "The [access token](security.md#roles) is missing, unknown or expired.", "No. Send a valid token."},
+	"no_access":       {never, "The [access token](../security.md#roles) is missing, unknown or expired.", "No. Send a valid token."},
 	"lacks_role":      {never, "The access token does not permit this request.", "No. Use a token with the required role and buckets."},
-	"https_required":  {never, "The node accepts this request only over [HTTPS](security.md#tls).", "No. Use HTTPS."},
+	"https_required":  {never, "The node accepts this request only over [HTTPS](../security.md#tls).", "No. Use HTTPS."},
 	"foreign_page": {
-		never, "A browser sent the request for an [untrusted web page](http.md#browsers-and-cors).",
+		never, "A browser sent the request for an [untrusted web page](../http.md#browsers-and-cors).",
 		"No. Allow the page's origin or host name.",
 	},
-	"not_found":          {rarely, "The key, item or bucket does not exist.", "No."},
+	"not_found": {
+		rarely, "The key, item or bucket does not exist.", "No. If the key was written with a smaller `n`, read it with that `n`.",
+	},
 	"no_route":           {never, "This port has no such route.", "No. Check the path, the port and the node's version."},
 	"method_not_allowed": {never, "The route does not support the method.", "No. The `Allow` header lists the supported methods."},
-	"too_slow":           {never, "The request did not arrive within the [time limits](http.md#limits).", "Yes, without pauses."},
+	"too_slow":           {never, "The request did not arrive within the [time limits](limits.md#http-requests).", "Yes, without pauses."},
 	"too_many_siblings": {
-		rarely, "The key has the maximum number of [siblings](http.md#siblings).", "No. Read the siblings, and write their merged value.",
+		rarely, "The key has the maximum number of [siblings](../http.md#siblings).",
+		"No. Read the siblings and write their merged value, or replace them with `overwrite=true`.",
 	},
 	"not_number": {
 		rarely, "A counter operation or an increment found a value that is not a number, or the result is out of range.", "No.",
@@ -72,18 +75,18 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 		"Only after you have removed the cause that the message names.",
 	},
 	"replanned": {
-		never, "The cluster has changed since the plan for a [topology change](rebalancing.md) was made.", "No. Review the new plan.",
+		never, "The cluster has changed since the plan for a [topology change](../rebalancing.md) was made.", "No. Review the new plan.",
 	},
 	"length_required": {
 		never, "The request does not give its body's length.", "No. Send `Content-Length` (0 for an empty value), or use chunked encoding.",
 	},
 	"precondition": {
-		possibly, "A [condition](http.md#conditional-requests-and-etags) or `exclusive=true` failed.", "No. Read the key again.",
+		possibly, "A [condition](../http.md#conditional-requests-and-etags) or `exclusive=true` failed.", "No. Read the key again.",
 	},
-	"too_large": {rarely, "The data (413) or the request headers (431) exceed a [limit](http.md#limits).", "No."},
+	"too_large": {rarely, "The data (413) or the request headers (431) exceed a [limit](limits.md#http-requests).", "No."},
 	"context_required": {
 		rarely, "A delete has no `X-Starling-Context`, or that context identifies no value.",
-		"No. Read the key, and send the context of the response.",
+		"No. Read the key and send the context of the response, or add `overwrite=true`.",
 	},
 	"over_rate": {never, "The access token has exceeded its rate limit.", "Yes, after the time in `Retry-After`."},
 	"internal":  {possibly, "The node had an unexpected error, and logged the cause.", "Yes, on another node."},
@@ -91,7 +94,7 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 		possibly, "The node could not forward an admin request to the node that `/node/{name}/` names.", "Yes, once that node is up.",
 	},
 	"quorum_unreached": {possibly, "Too few replicas responded successfully.", "Yes."},
-	"overloaded":       {possibly, "The node is [overloaded](http.md#overload).", "Yes, after the time in `Retry-After`."},
+	"overloaded":       {possibly, "The node is [overloaded](limits.md#overload).", "Yes, after the time in `Retry-After`."},
 	"not_ready": {
 		possibly, "The node cannot serve the request at present, for example because it is starting or stopping.", "Yes, on another node.",
 	},
@@ -101,11 +104,11 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 			"or too few replicas hold the result of a read with `monotonic=true`.", "Yes.",
 	},
 	"over_quota": {
-		possibly, "The bucket has reached its [quota](buckets.md#quotas). Reads and removals still succeed.",
+		possibly, "The bucket has reached its [quota](../buckets.md#quotas). Reads and removals still succeed.",
 		"Only after data has been deleted, or the quota raised.",
 	},
 	"disk_full": {
-		possibly, "There is no disk space for writes. [Deletes still succeed](sizing.md#sizing).", "Only after space has been freed.",
+		possibly, "There is no disk space for writes. [Deletes still succeed](../sizing.md#sizing).", "Only after space has been freed.",
 	},
 }
 

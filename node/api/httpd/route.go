@@ -202,10 +202,22 @@ func (s *Server) routeRequest(x *Exchange) (*Route, error) {
 		x.isPostWrite = string(x.Method()) == fasthttp.MethodPost
 		return nil, NotReady(s.refusal)
 	}
-	return nil, &Error{
-		Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute,
-		Message: NoRouteMessage + ": keys are under /v1/kv/{bucket}/{key}, data types under /v1/counter/, /v1/set/, /v1/hash/ and /v1/zset/",
+	return nil, &Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: NoRouteMessage + ": " + s.suggestRoute(path)}
+}
+
+// suggestRoute tells a client whose path has no route on this port where to find what it probably wants.
+func (s *Server) suggestRoute(path []byte) string {
+	const keys = "keys are under /v1/kv/{bucket}/{key}, data types under /v1/counter/, /v1/set/, /v1/hash/ and /v1/zset/"
+	switch strings.TrimSuffix(string(path), "/") {
+	case "":
+		return keys + "; the console is on the admin port"
+	case "/health", "/healthz", "/healthcheck", "/ping", "/ready", "/live":
+		return "use /readyz to check whether the node can serve requests, and /livez to check whether it is running"
 	}
+	if slices.ContainsFunc(s.routes, func(r *Route) bool { return r.matchesPath(path, AdminPort) }) {
+		return "this is the client port: send the request to the node's admin port (the setting admin, by default 127.0.0.1:8801)"
+	}
+	return keys
 }
 
 func (r *Route) serveMethod(s *Server, x *Exchange) error {

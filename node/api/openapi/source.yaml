@@ -68,7 +68,7 @@ paths:
           description: >-
             The key has siblings. Merge them, and write the result with this response's context. The body is JSON only if
             `Accept` prefers `application/json`.
-          headers: [X-Starling-Context, X-Starling-Session, ETag, X-Starling-Siblings]
+          headers: [X-Starling-Context, X-Starling-Session, ETag, X-Starling-Siblings, X-Starling-Advice]
           content: {application/json: {schema: Siblings}, multipart/mixed: {}}
         "304": {description: The key matches `If-None-Match`., headers: [X-Starling-Context, X-Starling-Session, ETag, X-Starling-Expires]}
       errors: [404, 412, 413, 504]
@@ -1228,6 +1228,7 @@ components:
     X-Starling-Siblings:
       description: The number of values. After a write, it is present only if values remain that the write did not replace.
       schema: *positive
+    X-Starling-Advice: {schema: *string, description: "With a multipart body, how to resolve the siblings. The text may change."}
     X-Starling-Checksum: {schema: {type: string, pattern: "^xxh64:[0-9a-f]{16}$"}, description: The xxHash of the value.}
     X-Starling-Expires: {schema: &time {type: string, format: date-time}, description: The expiry time. Absent or empty without a TTL.}
     X-Starling-Acked: {schema: *string, example: "n1, n3", description: The replicas that had stored the write.}

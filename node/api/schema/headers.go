@@ -18,4 +18,5 @@ const (
 	HeaderDot        = "X-Starling-Dot"
 	HeaderSibling    = "X-Starling-Sibling"
 	HeaderTrace      = "X-Starling-Trace"
+	HeaderAdvice     = "X-Starling-Advice"
 )

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"iter"
 	"math"
@@ -57,6 +58,9 @@ func addCollectionHint(ctx context.Context, cl *client.Client, key kv.Key, faile
 		count func(context.Context, client.Read) (int, error)
 	}{{"set", cl.Set(key).Count}, {"hash", cl.Hash(key).Count}, {"zset", cl.ZSet(key).Count}} {
 		if n, err := kind.count(ctx, client.Read{}); err == nil && n > 0 {
+			if e, ok := errors.AsType[*kv.Error](failed); ok {
+				e.Message, _, _ = strings.Cut(e.Message, ";") // the node's own advice does not apply
+			}
 			return fmt.Errorf("%w, but it has a %s: %s", failed, kind.name, remedy(kind.name))
 		}
 	}
