@@ -65,7 +65,7 @@ func decodeStrictly(b []byte, into any) error {
 	d.DisallowUnknownFields()
 	err := d.Decode(into)
 	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
-		return fmt.Errorf("%q cannot be a JSON %s: see docs/import-export.md for the format", e.Field, e.Value)
+		return fmt.Errorf("%q cannot be a JSON %s: see docs/reference/formats.md for the format", e.Field, e.Value)
 	}
 	if _, ok := errors.AsType[*time.ParseError](err); ok {
 		return errors.New("invalid time: use RFC 3339, such as 2030-01-02T15:04:05Z")

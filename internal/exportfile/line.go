@@ -1,4 +1,4 @@
-// Package exportfile defines the JSON Lines format of starling export, which docs/import-export.md describes.
+// Package exportfile defines the JSON Lines format of starling export, which docs/reference/formats.md describes.
 //
 // A file consists of a [Header], a [Line] or several for each key, and a [Trailer]. A line holds a bounded
 // part of a key, so no reader or writer needs a whole collection in memory. Importing a line twice has the
