@@ -75,7 +75,7 @@ func TestMetricReference(t *testing.T) {
 var metricSections = []struct{ title, prefixes, notes string }{
 	{
 		"Cluster health", "build_ member_ copies_ partitions_ data_lost_ clock_ backup_ standby_",
-		"See also [When every replica is lost](recovery.md#when-every-replica-is-lost).",
+		"See also [When every replica is lost](../recovery.md#when-every-replica-is-lost).",
 	},
 	{"HTTP requests", "http_", "The label `code` is the HTTP status, and `route` is the start of the path, such as `/kv/`."},
 	{
@@ -86,27 +86,27 @@ var metricSections = []struct{ title, prefixes, notes string }{
 	{
 		"Request coordination", "coordinator_ session_",
 		"The coordinator is the node that sends a request to the replicas of its key and waits for a quorum. A\n" +
-			"[home](buckets.md#linearizable-buckets-homes) is the replica that orders the writes to a linearizable key. The number of home terms\n" +
+			"[home](../buckets.md#linearizable-buckets-homes) is the replica that orders the writes to a linearizable key. The number of home terms\n" +
 			"should not keep growing while all nodes are up.",
 	},
-	{"Trace export", "traces_", "These stay at 0 unless the node [exports traces](tracing.md#export-to-opentelemetry)."},
-	{"Background jobs and the log", "background_ log_", "See [Process supervision and logs](operating.md#process-supervision-and-logs)."},
+	{"Trace export", "traces_", "These stay at 0 unless the node [exports traces](../monitoring.md#export-to-opentelemetry)."},
+	{"Background jobs and the log", "background_ log_", "See [Process supervision and logs](../operating.md#process-supervision-and-logs)."},
 	{"Storage", "store_", ""},
-	{"Links", "link_", "These metrics exist only for buckets that are [linked](links.md) to another cluster."},
-	{"Quotas", "bucket_", "These metrics exist only for buckets that have a [quota](buckets.md#quotas)."},
+	{"Links", "link_", "These metrics exist only for buckets that are [linked](../links.md) to another cluster."},
+	{"Quotas", "bucket_", "These metrics exist only for buckets that have a [quota](../buckets.md#quotas)."},
 	{
 		"Disk corruption", "scrub_ store_corrupt_ store_lost_ store_mended_ antientropy_doubted_",
 		"Scrubbing verifies stored data in the background. If any metric here reports damaged or lost data, check the disk.",
 	},
 	{
 		"Recovery after data loss", "standing_ quarantine_ replica_",
-		"A node whose disk was wiped or rolled back [catches up](recovery.md) from the other replicas. The number of partitions that it\n" +
+		"A node whose disk was wiped or rolled back [catches up](../recovery.md) from the other replicas. The number of partitions that it\n" +
 			"still has to copy should fall steadily. If `starling_standing_registered` stays at 0, see\n" +
-			"[Confirm a restarted node](runbook.md#confirm-a-restarted-node). If records are in quarantine, run `starling quarantine`.",
+			"[Confirm a restarted node](../runbook.md#confirm-a-restarted-node). If records are in quarantine, run `starling quarantine`.",
 	},
 	{
 		"Hinted handoff", "hints_",
-		"A hint records that a replica, the *target*, has missed a write. Hints include the [sloppy quorum](concepts.md#sloppy-quorums)\n" +
+		"A hint records that a replica, the *target*, has missed a write. Hints include the [sloppy quorum](../concepts.md#sloppy-quorums)\n" +
 			"writes that this node stores on the target's behalf. All nodes that have left the cluster share the label\n" +
 			"`target=\"(former members)\"`.",
 	},
@@ -134,11 +134,11 @@ var metricSections = []struct{ title, prefixes, notes string }{
 	{"Traffic between nodes", "transport_ gossip_", ""},
 	{
 		"Certificates and tokens", "certificate_ access_",
-		"Replace the [access tokens](security.md#authentication) that are in use before they expire.",
+		"Replace the [access tokens](../security.md#authentication) that are in use before they expire.",
 	},
 	{
 		"Estimates for other quorum sizes", "whatif_",
-		"These metrics [estimate](stale-reads.md#estimating-stale-reads) how this node's requests of the last hour would have performed\n" +
+		"These metrics [estimate](../stale-reads.md#estimating-stale-reads) how this node's requests of the last hour would have performed\n" +
 			"with a read quorum of `r`, or a write quorum of `w`, out of `n` replicas. Check them before you change a quorum size. With few\n" +
 			"samples, the estimates are rough.",
 	},

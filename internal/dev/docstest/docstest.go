@@ -104,12 +104,12 @@ var notProse = regexp.MustCompile(strings.Join([]string{
 	`[*<>~$\[\]\\]`,                              // a character that Markdown would interpret
 }, "|"))
 
-// Prose converts a plain help text to Markdown for a page in the docs directory. Flags and identifiers become code, and the
+// Prose converts a plain help text to Markdown for a page in docs/reference. Flags and identifiers become code, and the
 // names of pages become links.
 func Prose(text string) string {
 	return notProse.ReplaceAllStringFunc(text, func(match string) string {
 		if page, ok := strings.CutPrefix(match, "docs/"); ok {
-			return fmt.Sprintf("[%s](%s)", page, page)
+			return fmt.Sprintf("[%s](../%s)", page, page)
 		}
 		if len(match) == 1 {
 			return `\` + match

@@ -43,7 +43,7 @@ func TestProse(t *testing.T) {
 		"With --own or -o json, a read-only run.": "With `--own` or `-o json`, a read-only run.",
 		"Set STARLING_TOKEN; * for any.":          "Set `STARLING_TOKEN`; \\* for any.",
 		"Use redis-0~slot or s3://a/b.":           "Use `redis-0~slot` or `s3://a/b`.",
-		"See docs/runbook.md.":                    "See [runbook.md](runbook.md).",
+		"See docs/runbook.md.":                    "See [runbook.md](../runbook.md).",
 	} {
 		if got := Prose(text); got != want {
 			t.Errorf("got %s, want %s", got, want)

@@ -207,7 +207,7 @@ func TestDoctor(t *testing.T) {
 		t.Errorf("without a node: %+v", r)
 	}
 	if r := starling(t, "", "doctor", "--config", "node.toml"); r.code != base.ExitUsage {
-		t.Errorf("a configuration without --before-start: %+v", r)
+		t.Errorf("a configuration file that does not exist: %+v", r)
 	}
 }
 

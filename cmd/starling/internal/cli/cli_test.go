@@ -1,8 +1,10 @@
 package cli
 
 import (
+	"fmt"
 	"net/http"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -124,6 +126,44 @@ func TestCA(t *testing.T) {
 	for _, args := range [][]string{{"ca"}, {"ca", "--secret-file=" + writeFile(t, "empty", "")}} {
 		if r := starling(t, "", args...); r.code != base.ExitUsage || r.out != "" {
 			t.Errorf("%v: %+v", args, r)
+		}
+	}
+}
+
+func TestConnectWithNodeConfig(t *testing.T) {
+	secretFile := writeFile(t, "secret", testSecret)
+	named := writeFile(t, "node.toml", fmt.Sprintf("listen = '192.0.2.1:8702'\nsecret-file = %q\n", secretFile))
+	generated := writeFile(t, "node.toml", fmt.Sprintf("listen = '0.0.0.0:8703'\ndir = %q\n", filepath.Dir(secretFile)))
+	for _, c := range []struct{ flags, variable, endpoint, secretFile string }{
+		{"--config=" + named, "", "https://192.0.2.1:8702", secretFile},
+		{"", "STARLING_NODE_CONFIG=" + named, "https://192.0.2.1:8702", secretFile},
+		{"--config=" + generated, "", "https://127.0.0.1:8703", secretFile},
+		{"--config=" + writeFile(t, "node.toml", "zone = 'a'\n"), "", "http://127.0.0.1:8701", ""},
+		{"--config=" + named + " --endpoint=n2:1", "", "https://n2:1", secretFile},
+		{"--config=" + named, "STARLING_ENDPOINT=n2:1", "https://n2:1", secretFile},
+		{"--config=" + named, "STARLING_TOKEN=st_1", "http://192.0.2.1:8702", ""},
+		{"--config=" + named + " --token-file=" + secretFile, "", "http://192.0.2.1:8702", ""},
+		{"", "STARLING_CONFIG=" + named, "", ""}, // this variable is only for serve
+	} {
+		t.Run("", func(t *testing.T) {
+			if name, value, ok := strings.Cut(c.variable, "="); ok {
+				t.Setenv(name, value)
+			}
+			var line commandLine
+			if _, err := newParser(t.Context(), &base.Env{Getenv: os.Getenv}, &line).Parse(strings.Fields("doctor " + c.flags)); err != nil {
+				t.Fatal(err)
+			}
+			if got := line.Doctor; strings.Join(got.EndpointURLs(), ",") != c.endpoint || got.SecretFile != c.secretFile {
+				t.Errorf("got %+v, want %+v", got.ClusterFlags, c)
+			}
+		})
+	}
+	if r := starling(t, "", "ca", "--config="+named); r.code != 0 || r.out != starling(t, "", "ca", "--secret-file="+secretFile).out {
+		t.Errorf("ca: %+v", r)
+	}
+	for _, text := range []string{"listen = '8701'", "lisen = ':8701'", "listen = ':1'\nsecret-file = 'missing'"} {
+		if r := starling(t, "", "token", "list", "--config="+writeFile(t, "node.toml", text)); r.code != base.ExitUsage {
+			t.Errorf("%s: %+v", text, r)
 		}
 	}
 }

@@ -87,7 +87,7 @@ func TestHarmlessFlagsOnlyWarn(t *testing.T) {
 		"get b/k --r=1 --r=2": false, "put b/k v --meta=a=1 --meta=a=2": false, "import . --bucket=a --bucket=b": false,
 		"status --n=2": false, "slowlog --reset --limit=1": false, "bench run --port-base=1": false,
 		"doctor --before-start --endpoint=127.0.0.1:1": false, "chaos --cluster=127.0.0.1:1 --nodes=3": false,
-		"delete b --prefix=a --prefix=b": true, "repair --bucket=a --bucket=b": true, "bench run --set=a=b": true, "doctor --config=x": true,
+		"delete b --prefix=a --prefix=b": true, "repair --bucket=a --bucket=b": true, "bench run --set=a=b": true,
 	} {
 		args := strings.Fields(line)
 		k, err := newParser(t.Context(), &base.Env{Getenv: func(string) string { return "" }}, new(commandLine)).Parse(args)

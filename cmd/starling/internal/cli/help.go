@@ -17,7 +17,7 @@ var commandGroups = kong.Groups{
 var flagGroups = kong.Groups{
 	"output": "Output flags:",
 	"connection": `Connection flags:
-Without --endpoint, the command looks for a node on 127.0.0.1, ports 8701 to 8709.`,
+Without --endpoint or --config, the command looks for a node on 127.0.0.1, ports 8701 to 8709.`,
 	"request": `Request flags:
 These override the defaults of the bucket and the node.`,
 	"from-rows":  "Importing CSV and JSON:",

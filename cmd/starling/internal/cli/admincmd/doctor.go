@@ -18,9 +18,19 @@ type DoctorCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	BeforeStart bool   `excludes:"endpoint" lenient:"" help:"Check this machine before a node's first start. Run it as the node's user."`
-	Config      string `needs:"before-start" type:"path" placeholder:"FILE" help:"With --before-start: the node's configuration file."`
-	Rollback    bool   `excludes:"before-start" help:"List what blocks a rollback to the previous release, and how to clear it."`
+	BeforeStart bool `excludes:"endpoint" lenient:"" help:"Check this machine and --config before a node starts. Run it as the node's user."`
+	Rollback    bool `excludes:"before-start" help:"List what blocks a rollback to the previous release, and how to clear it."`
+
+	configToCheck string
+}
+
+// AfterApply is a kong hook that runs before that of the connection flags. With --before-start, it takes --config away from them,
+// because a fault in the file is then a finding.
+func (c *DoctorCmd) AfterApply() error {
+	if c.BeforeStart {
+		c.configToCheck, c.NodeConfig = c.NodeConfig, ""
+	}
+	return nil
 }
 
 // Help returns the long description that --help prints for the command.
@@ -37,6 +47,7 @@ docs/upgrading.md.
 Examples:
   starling doctor
   starling doctor --endpoint 192.0.2.1:8701 --secret-file /etc/starling/secret
+  starling doctor --config /etc/starling/node.toml
   starling doctor --rollback
   starling doctor --before-start --config /etc/starling/node.toml`
 }
@@ -44,7 +55,7 @@ Examples:
 // Run diagnoses the running cluster, or checks whether a node could start on this machine.
 func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.ParseFunc) error {
 	if c.BeforeStart {
-		return c.printFindings(env, servecmd.Rehearse(ctx, env, parse, c.Config))
+		return c.printFindings(env, servecmd.Rehearse(ctx, env, parse, c.configToCheck))
 	}
 	cluster, err := c.FetchCluster(ctx)
 	if status, isStandby := detectStandby(ctx, c.ClusterFlags, err); isStandby {

@@ -146,6 +146,7 @@ func printSecrets(p *base.Page, states []secretState, reported []schema.Secrets)
 // CACmd implements starling ca.
 type CACmd struct {
 	SecretFile string `type:"path" placeholder:"FILE" env:"STARLING_SECRET_FILE" help:"File with the cluster secret, as for serve."`
+	Config     string `type:"path" placeholder:"FILE" env:"STARLING_NODE_CONFIG" help:"Use the secret that this node's configuration names."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -161,8 +162,8 @@ Examples:
 }
 
 // Run prints the cluster's CA certificates.
-func (c *CACmd) Run(env *base.Env) error {
-	set, err := c.loadSecrets(env.Getenv)
+func (c *CACmd) Run(env *base.Env, readNode base.ReadNodeFunc) error {
+	set, err := c.loadSecrets(env.Getenv, readNode)
 	if err != nil {
 		return err
 	}
@@ -174,8 +175,15 @@ func (c *CACmd) Run(env *base.Env) error {
 	return err
 }
 
-func (c *CACmd) loadSecrets(getenv func(string) string) (secret.Set, error) {
+func (c *CACmd) loadSecrets(getenv func(string) string, readNode base.ReadNodeFunc) (secret.Set, error) {
 	variable := getenv(base.SecretVariable)
+	if c.SecretFile == "" && variable == "" && c.Config != "" {
+		local, err := readNode(c.Config)
+		if err != nil {
+			return nil, err
+		}
+		c.SecretFile = local.SecretFile
+	}
 	if c.SecretFile == "" && variable == "" {
 		return nil, base.Usagef("missing cluster secret: give its file with --secret-file, or set %s", base.SecretVariable)
 	}

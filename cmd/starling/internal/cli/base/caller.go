@@ -72,7 +72,10 @@ func NewCaller(token string) Caller {
 func URLFor(ctx context.Context, address string) string { return CallerFrom(ctx).Scheme + address }
 
 // AfterApply is a kong hook that loads the credentials and binds a context with the resulting Caller.
-func (r ClusterFlags) AfterApply(ctx context.Context, k *kong.Context, env *Env) error {
+func (r *ClusterFlags) AfterApply(ctx context.Context, k *kong.Context, env *Env, readNode ReadNodeFunc) error {
+	if err := r.applyNodeConfig(env, readNode); err != nil {
+		return err
+	}
 	ctx, err := r.attachCaller(ctx, env)
 	if err == nil {
 		k.BindTo(ctx, (*context.Context)(nil))

@@ -1,6 +1,7 @@
 package base
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -31,7 +32,40 @@ type ClusterFlags struct {
 	//nolint:lll // a tag cannot be wrapped
 	SecretFile string `group:"connection" type:"path" placeholder:"FILE" help:"Act as admin over HTTPS, using the cluster secret in this file. Or set STARLING_SECRET_FILE."`
 
+	//nolint:lll // a tag cannot be wrapped
+	NodeConfig string `group:"connection" name:"config" type:"path" env:"STARLING_NODE_CONFIG" placeholder:"FILE" help:"Take the endpoint and the secret from this node's configuration file, unless they are given."`
+
 	Attempts int `group:"connection" placeholder:"COUNT" help:"Maximum attempts per request, across all nodes. Default: 8, or 12 for import."`
+}
+
+// LocalNode says how to reach a node from its own machine.
+type LocalNode struct {
+	Endpoint   NodeURL
+	SecretFile string // empty if the configuration leads to none
+}
+
+// ReadNodeFunc reads the configuration file of a node on this machine.
+type ReadNodeFunc func(path string) (LocalNode, error)
+
+// applyNodeConfig takes from --config the endpoint and the credentials that no flag or variable gives.
+//
+// No file is read by default, and neither is the one in STARLING_CONFIG. Otherwise a command that is meant for a development cluster
+// could reach the machine's production node, as an admin.
+func (r *ClusterFlags) applyNodeConfig(env *Env, readNode ReadNodeFunc) error {
+	if r.NodeConfig == "" {
+		return nil
+	}
+	local, err := readNode(r.NodeConfig)
+	if err != nil {
+		return err
+	}
+	if len(r.Endpoint) == 0 {
+		r.Endpoint = []NodeURL{local.Endpoint}
+	}
+	if cmp.Or(r.SecretFile, r.TokenFile, env.Getenv(TokenVariable), env.Getenv(secretFileVariable)) == "" {
+		r.SecretFile = local.SecretFile
+	}
+	return nil
 }
 
 // localNodes is how many default ports on this machine are tried if the user gives no endpoint.
@@ -85,7 +119,8 @@ func (r ClusterFlags) explainUnreachable(err error) error {
 		err = fmt.Errorf("%w: start the node, or choose another one with --endpoint or STARLING_ENDPOINT", err)
 	case errors.Is(err, syscall.ECONNREFUSED):
 		err = fmt.Errorf("no node is listening on 127.0.0.1, ports %d to %d: give a node's host:port with --endpoint or STARLING_ENDPOINT, "+
-			"or start a local cluster with starling dev", devcluster.DefaultPortBase+1, devcluster.DefaultPortBase+localNodes)
+			"give its configuration file with --config, or start a local cluster with starling dev",
+			devcluster.DefaultPortBase+1, devcluster.DefaultPortBase+localNodes)
 	default:
 		err = fmt.Errorf("%w: choose another node with --endpoint or STARLING_ENDPOINT", err)
 	}

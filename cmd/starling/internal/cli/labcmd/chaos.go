@@ -61,7 +61,7 @@ Examples:
 }
 
 // AfterApply checks the flags for a staging cluster, and sets up TLS and the access token for it.
-func (c *ChaosCmd) AfterApply(ctx context.Context, k *kong.Context, env *base.Env) error {
+func (c *ChaosCmd) AfterApply(ctx context.Context, k *kong.Context, env *base.Env, readNode base.ReadNodeFunc) error {
 	switch {
 	case len(c.Cluster) == 0 && (c.Homes || c.Script+string(c.Admin)+c.CA+c.TokenFile+c.SecretFile != ""):
 		return base.Usagef("--script, --admin, --homes, --ca, --token-file and --secret-file are for a running cluster: name it with --cluster")
@@ -72,7 +72,8 @@ func (c *ChaosCmd) AfterApply(ctx context.Context, k *kong.Context, env *base.En
 	case c.Script == "" && c.Count > 0:
 		return base.Usagef("--count counts faults, which need --script: use --duration")
 	}
-	return base.ClusterFlags{Endpoint: c.Cluster, CA: c.CA, TokenFile: c.TokenFile, SecretFile: c.SecretFile}.AfterApply(ctx, k, env)
+	flags := base.ClusterFlags{Endpoint: c.Cluster, CA: c.CA, TokenFile: c.TokenFile, SecretFile: c.SecretFile}
+	return flags.AfterApply(ctx, k, env, readNode)
 }
 
 // Run runs the chaos harness. As root, it runs the harness in a child process that has its own namespaces.

@@ -6,7 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -49,6 +51,27 @@ func BindVariables(k *kong.Kong) error {
 		}
 	}
 	return nil
+}
+
+// ReadNode returns the client address and the secret file that starling serve would use with the given configuration file.
+func (parse ParseFunc) ReadNode(path string) (base.LocalNode, error) {
+	c, err := parse([]string{CommandName, "--" + configFlag + "=" + path})
+	if err != nil {
+		return base.LocalNode{}, err
+	}
+	host, port, err := net.SplitHostPort(c.Listen)
+	if err != nil {
+		return base.LocalNode{}, base.Usagef("%s: listen: %w", path, err)
+	}
+	if host == "" || net.ParseIP(host).IsUnspecified() {
+		host = "127.0.0.1"
+	}
+	local := base.LocalNode{Endpoint: base.NodeURL(base.SchemeHTTP + net.JoinHostPort(host, port)), SecretFile: c.SecretFile}
+	generated := filepath.Join(cmp.Or(c.Dir, defaultDir), secretName)
+	if _, err := os.Stat(generated); err == nil && local.SecretFile == "" {
+		local.SecretFile = generated
+	}
+	return local, nil
 }
 
 // openConfig reads a TOML file whose keys are flag names, and returns it as a source of flag values.
