@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks the alerts, the systemd unit, the chart and the image. It runs the chart's pods in network namespaces, and
-# builds and runs the image. A check is skipped, with a message, if its tool is missing.
+# Checks the alerts, the systemd unit, the chart and the image. It runs the manual's setup and the chart's pods in network namespaces,
+# and builds and runs the image. A check is skipped, with a message, if its tool is missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -42,14 +42,15 @@ unit() {
 	fi
 }
 
-pods() {
+# run_isolated PATTERN: runs tests that need their own namespaces.
+run_isolated() {
 	if ! unshare --map-root-user --net ip link add name probe type veth; then
 		echo "skipped: this machine does not allow user and network namespaces"
 		return
 	fi
 	# The image is built with the same flags, so its build finds every package in Go's cache.
 	make -s build
-	run_e2e -parallel=3 -run '^TestPods' -args -starling="$PWD/bin/starling"
+	run_e2e -parallel=3 -run "$1" -args -starling="$PWD/bin/starling"
 }
 
 # builder runs buildah with a temporary image store.
@@ -97,9 +98,12 @@ if has promtool alerts; then
 	promtool test rules deploy/alerts_test.yml
 fi
 if has systemd-analyze "systemd unit"; then unit; fi
+if has ip "setup of three nodes"; then
+	if [ "$(id -u)" = 0 ]; then run_isolated '^TestSetUpThreeNodes$'; else echo "skipped: this check needs root"; fi
+fi
 if has helm chart; then
 	helm lint --quiet deploy/chart
 	run_e2e -run '^TestChart'
-	if has ip "the chart's pods"; then pods; fi
+	if has ip "the chart's pods"; then run_isolated '^TestPods'; fi
 fi
 if has buildah image; then image; fi

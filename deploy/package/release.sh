@@ -43,7 +43,7 @@ adapt_unit deploy/starling.service >bin/stage/debian.service
 adapt_unit deploy/starling-follow.service >bin/stage/debian-follow.service
 
 # The example configuration is the one in the manual, and the manual page is the program's help, so neither can fall behind.
-awk '/```toml/ { inside = 1; next } inside && /```/ { exit } inside { sub(/^ +/, ""); print }' docs/operating.md >bin/stage/node.toml
+awk '/```toml/ { inside = 1; next } inside && /```/ { exit } inside { sub(/^ +/, ""); print }' docs/deploy.md >bin/stage/node.toml
 {
 	printf '%s\n' ".TH STARLING 1 $(git log -1 --format=%cs) \"starling $VERSION\"" \
 		'.SH NAME' 'starling \- leaderless, replicated key-value store' '.SH DESCRIPTION' .nf

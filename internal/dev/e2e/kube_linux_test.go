@@ -49,6 +49,12 @@ const (
 // isolate runs the calling test again in new user and network namespaces. It returns true in that second run only.
 func isolate(t *testing.T) bool {
 	t.Helper()
+	return isolateWithUsers(t, 1)
+}
+
+// isolateWithUsers is like [isolate], but the user namespace has the given number of users and groups. More than one needs root.
+func isolateWithUsers(t *testing.T, users int) bool {
+	t.Helper()
 	if os.Getenv(isolatedVariable) != "" {
 		return true
 	}
@@ -60,8 +66,8 @@ func isolate(t *testing.T) bool {
 	cmd.Env = append(os.Environ(), isolatedVariable+"=1", clustertest.BinaryVariable+"="+*binary)
 	cmd.SysProcAttr = &syscall.SysProcAttr{
 		Cloneflags: syscall.CLONE_NEWUSER | syscall.CLONE_NEWNET, Pdeathsig: syscall.SIGKILL,
-		UidMappings: []syscall.SysProcIDMap{{HostID: os.Getuid(), Size: 1}},
-		GidMappings: []syscall.SysProcIDMap{{HostID: os.Getgid(), Size: 1}},
+		UidMappings: []syscall.SysProcIDMap{{HostID: os.Getuid(), Size: users}},
+		GidMappings: []syscall.SysProcIDMap{{HostID: os.Getgid(), Size: users}}, GidMappingsEnableSetgroups: users > 1,
 	}
 	out, err := cmd.CombinedOutput()
 	t.Logf("%s", out)
@@ -71,12 +77,40 @@ func isolate(t *testing.T) bool {
 	return false
 }
 
+// testbed runs the processes of an isolated test, and connects their network namespaces.
+type testbed struct {
+	t   *testing.T
+	dir string
+}
+
+// newTestbed creates a network in which the test itself has the given address.
+func newTestbed(t *testing.T, ip string) testbed {
+	t.Helper()
+	b := testbed{t: t, dir: t.TempDir()}
+	b.shellf("ip link set lo up && ip link add name cni type bridge && ip addr add %s/24 dev cni && ip link set cni up", ip)
+	t.Cleanup(b.printLogs)
+	return b
+}
+
+// startSandbox starts an idle process that has its own host name, address and mounts.
+func (b testbed) startSandbox(name, ip string) *exec.Cmd {
+	b.t.Helper()
+	sandbox := exec.CommandContext(b.t.Context(), "sleep", "infinity")
+	sandbox.SysProcAttr = &syscall.SysProcAttr{
+		Cloneflags: syscall.CLONE_NEWNET | syscall.CLONE_NEWUTS | syscall.CLONE_NEWNS, Pdeathsig: syscall.SIGKILL,
+	}
+	b.start(sandbox)
+	b.shellf(`ip link add name veth%[1]d type veth peer name eth0 netns %[1]d && ip link set veth%[1]d master cni up &&
+		nsenter -t %[1]d -n -u sh -c 'hostname %[2]s && ip link set lo up && ip addr add %[3]s/24 dev eth0 && ip link set eth0 up'`,
+		sandbox.Process.Pid, name, ip)
+	return sandbox
+}
+
 // kube is a simulated Kubernetes cluster with one release of the chart.
 type kube struct {
 	objects
+	testbed
 
-	t       *testing.T
-	dir     string
 	zones   []string // pod i runs in zones[i % len(zones)]
 	created int      // number of pods created so far, from which each new pod's IP address is derived
 
@@ -116,10 +150,8 @@ func install(t *testing.T, o objects, zones ...string) *kube {
 // newKube creates a Kubernetes cluster that has the cluster secret, but no pods yet.
 func newKube(t *testing.T, o objects, zones ...string) *kube {
 	t.Helper()
-	k := &kube{objects: o, t: t, dir: t.TempDir(), zones: zones, pods: make([]*pod, *o.nodes.Spec.Replicas)}
+	k := &kube{objects: o, testbed: newTestbed(t, serviceIP), zones: zones, pods: make([]*pod, *o.nodes.Spec.Replicas)}
 	k.secrets = map[string]map[string]string{"starling": {"secret": strings.Repeat("5a", 32)}}
-	k.shellf("ip link set lo up && ip link add name cni type bridge && ip addr add %s/24 dev cni && ip link set cni up", serviceIP)
-	t.Cleanup(k.printLogs)
 	return k
 }
 
@@ -135,43 +167,43 @@ func (k *kube) startRelease() {
 	k.awaitReady()
 }
 
-func (k *kube) must(err error) {
-	k.t.Helper()
+func (b testbed) must(err error) {
+	b.t.Helper()
 	if err != nil {
-		k.t.Fatal(err)
+		b.t.Fatal(err)
 	}
 }
 
-func (k *kube) shellf(format string, args ...any) {
-	k.t.Helper()
+func (b testbed) shellf(format string, args ...any) {
+	b.t.Helper()
 	script := fmt.Sprintf(format, args...)
-	if out, err := exec.CommandContext(k.t.Context(), "sh", "-c", script).CombinedOutput(); err != nil {
-		k.t.Fatalf("%s: %v: %s", script, err, out)
+	if out, err := exec.CommandContext(b.t.Context(), "sh", "-c", script).CombinedOutput(); err != nil {
+		b.t.Fatalf("%s: %v: %s", script, err, out)
 	}
 }
 
-func (k *kube) await(what string, done func() bool) {
-	k.t.Helper()
+func (b testbed) await(what string, done func() bool) {
+	b.t.Helper()
 	began := time.Now()
 	for giveUp := time.After(timeout); !done(); {
 		select {
 		case <-time.After(50 * time.Millisecond):
 		case <-giveUp:
-			k.t.Fatalf("timed out waiting until %s", what)
+			b.t.Fatalf("timed out waiting until %s", what)
 		}
 	}
-	k.t.Logf("%s after %v", what, time.Since(began).Round(100*time.Millisecond))
+	b.t.Logf("%s after %v", what, time.Since(began).Round(100*time.Millisecond))
 }
 
 // printLogs prints the end of each node's log if the test has failed.
-func (k *kube) printLogs() {
-	if !k.t.Failed() {
+func (b testbed) printLogs() {
+	if !b.t.Failed() {
 		return
 	}
-	logs, _ := filepath.Glob(filepath.Join(k.dir, "*.log"))
+	logs, _ := filepath.Glob(filepath.Join(b.dir, "*.log"))
 	for _, path := range logs {
 		text, _ := os.ReadFile(path)
-		k.t.Logf("%s:\n%s", filepath.Base(path), text[max(0, len(text)-4000):])
+		b.t.Logf("%s:\n%s", filepath.Base(path), text[max(0, len(text)-4000):])
 	}
 }
 
@@ -186,13 +218,8 @@ func (k *kube) newPod(name string, spec core.PodSpec) *pod {
 	k.t.Helper()
 	k.created++
 	p := &pod{name: name, ip: subnet + strconv.Itoa(1+k.created), spec: spec, root: filepath.Join(k.dir, name)}
-	p.sandbox = exec.CommandContext(k.t.Context(), "sleep", "infinity")
-	p.sandbox.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET | syscall.CLONE_NEWUTS, Pdeathsig: syscall.SIGKILL}
-	k.start(p.sandbox)
-	k.shellf(`ip link add name pod%[1]d type veth peer name eth0 netns %[2]d && ip link set pod%[1]d master cni up &&
-		nsenter -t %[2]d -n -u sh -c 'hostname %[3]s && ip link set lo up && ip addr add %[4]s/24 dev eth0 && ip link set eth0 up' &&
-		mkdir -p %[5]s/bin %[5]s/etc && cp -u "%[6]s" %[5]s/bin/starling`,
-		k.created, p.sandbox.Process.Pid, name, p.ip, p.root, *binary)
+	p.sandbox = k.startSandbox(name, p.ip)
+	k.shellf(`mkdir -p %[1]s/bin %[1]s/etc && cp -u "%[2]s" %[1]s/bin/starling`, p.root, *binary)
 	for _, mount := range spec.Containers[0].VolumeMounts {
 		k.must(os.MkdirAll(p.root+mount.MountPath, 0o700))
 		for file, text := range k.volumeFiles(spec, mount.Name) {
@@ -340,15 +367,15 @@ func (p *pod) isReady() bool {
 }
 
 // start runs a command until it exits or the test ends.
-func (k *kube) start(cmd *exec.Cmd) *process {
-	k.t.Helper()
-	k.must(cmd.Start())
+func (b testbed) start(cmd *exec.Cmd) *process {
+	b.t.Helper()
+	b.must(cmd.Start())
 	p := &process{Cmd: cmd, exited: make(chan struct{})}
 	go func() {
 		defer close(p.exited)
 		p.err = cmd.Wait()
 	}()
-	k.t.Cleanup(func() { <-p.exited })
+	b.t.Cleanup(func() { <-p.exited })
 	return p
 }
 

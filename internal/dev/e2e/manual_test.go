@@ -127,6 +127,7 @@ type terminal struct {
 	t      *testing.T
 	dir    string
 	env    []string
+	enter  []string // a command that runs its arguments on the terminal's machine, or nil for this machine
 	plan   devcluster.Plan
 	server *devcluster.Process // the command that the reader leaves running in the first terminal, or nil
 
@@ -216,9 +217,10 @@ func (term *terminal) compareOutput(script string, c pageCommand) error {
 	defer cancel()
 	// Each command has its own shell, so a file carries the variables to the next one. The option --no-raw makes
 	// redis-cli format its replies as it does on a terminal.
-	cmd := exec.CommandContext(ctx, "bash", "-c", `redis-cli() { command redis-cli --no-raw "$@"; }
+	argv := append(slices.Clone(term.enter), "bash", "-c", `redis-cli() { command redis-cli --no-raw "$@"; }
 		. ./variables; set -a; trap 'export -p >variables' EXIT
 		`+script)
+	cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
 	cmd.Dir, cmd.Env, cmd.WaitDelay = term.dir, term.env, clustertest.Timeout
 	out, err := cmd.CombinedOutput()
 	if c.prompted && term.normalize(string(out)) != term.normalize(c.output) {
