@@ -21,13 +21,11 @@ import (
 )
 
 // TestManualCommands types the commands of the introductory pages, in order, and compares their output with the page.
-//
-//nolint:tparallel // the pages run together, but must not add their ten nodes to the load of the other parallel tests
+// The pages run one after the other, because the benchmark of one would disturb the steps of the other.
 func TestManualCommands(t *testing.T) {
 	requirePrograms(t, "bash", "curl", "redis-cli", "timeout")
 	for _, page := range []string{"README.md", "docs/getting-started.md"} {
 		t.Run(filepath.Base(page), func(t *testing.T) {
-			t.Parallel()
 			term := newTerminal(t)
 			for _, c := range readCommands(t, page) {
 				if err := term.check(c); err != nil {
@@ -55,6 +53,7 @@ func TestWrongCommandsAreDetected(t *testing.T) {
 		{"    curl http://127.0.0.1:8701/keys/carts/ann", "404"},
 		{"    curl http://127.0.0.1:8071/kv/carts/ann", "not a port of starling dev"},
 		{"    go install ./cmd/sparrow", "not the starling command"},
+		{"    starling chaos --faults murder", "exit status"},
 		{"    starling dev --node-count 5", "exited"},
 	} {
 		if err := term.check(parseCommands(test.page)[0]); err == nil || !strings.Contains(err.Error(), test.want) {
@@ -166,6 +165,9 @@ var (
 	goCommand     = regexp.MustCompile(`^go (run|install) (\S+)`)
 	serverCommand = regexp.MustCompile(`^starling (dev|serve)( -|$)`)
 	portArgument  = regexp.MustCompile(`(127\.0\.0\.1:|localhost:|-p )(\d+)`)
+
+	// ownClusterCommand matches the commands that start a temporary cluster beside that of the page.
+	ownClusterCommand = regexp.MustCompile(`^starling (chaos|bench --own)\b`)
 )
 
 // check runs a command, and returns an error if it does not behave as the page shows.
@@ -188,11 +190,15 @@ func (term *terminal) check(c pageCommand) error {
 	if err != nil {
 		return err
 	}
+	if ownClusterCommand.MatchString(c.text) {
+		const nodes = 8 // chaos adds two spare nodes and one for restores to its five
+		script += fmt.Sprint(" --port-base ", clustertest.FreePortBase(term.t, nodes))
+	}
 	if m := serverCommand.FindStringSubmatch(c.text); m != nil {
 		return term.startServer(script, m[1] == "dev")
 	}
-	// The page tells the reader to wait until doctor has noticed the failure. A trace can have extra steps on a busy machine.
-	if c.text == "starling doctor" || strings.HasSuffix(c.text, "--trace") {
+	// The page tells the reader to wait until doctor has noticed the failure.
+	if c.text == "starling doctor" {
 		clustertest.Poll(func() bool { err = term.compareOutput(script, c); return err == nil })
 		return err
 	}
@@ -213,7 +219,7 @@ func (term *terminal) movePorts(script string) (moved string, err error) {
 }
 
 func (term *terminal) compareOutput(script string, c pageCommand) error {
-	ctx, cancel := context.WithTimeout(term.t.Context(), clustertest.Timeout)
+	ctx, cancel := context.WithTimeout(term.t.Context(), 3*clustertest.Timeout) // a chaos run takes minutes on a busy machine
 	defer cancel()
 	// Each command has its own shell, so a file carries the variables to the next one. The option --no-raw makes
 	// redis-cli format its replies as it does on a terminal.
@@ -237,8 +243,6 @@ var (
 	siblingRow = regexp.MustCompile(`(?m)^\d+  \d{4}-\d\d-\d\dT[\d:]{8}Z`)
 	// machineReport matches the parts of doctor's report that depend on the machine, such as a warning about a slow disk.
 	machineReport = regexp.MustCompile(`(?mi)^(ok|warn) +\S.*\n|(, [a-z]+(-[a-z]+)*)+\n\z`)
-	// traceDetail matches the parts of a trace that depend on timing and placement, which leaves the wording of its steps.
-	traceDetail = regexp.MustCompile(`(?m)^[ \d.]+\|.{17}|\bn\d(, n\d)*|[\d.]+ ms| \((stalled|distant|\S+ spent).*|longest for .*`)
 )
 
 // normalizeOutput removes the details that differ between runs.
@@ -246,12 +250,8 @@ func normalizeOutput(output string) string {
 	if strings.Contains(output, "see docs/runbook.md") {
 		output = machineReport.ReplaceAllString(output, "")
 	}
-	isTrace := strings.Contains(output, "START ms")
-	if isTrace {
-		output = traceDetail.ReplaceAllString(output, "")
-	}
 	lines := strings.Split(strings.TrimSpace(siblingRow.ReplaceAllString(output, "SIBLING")), "\n")
-	if isTrace || siblingRow.MatchString(output) {
+	if siblingRow.MatchString(output) {
 		slices.Sort(lines)
 	}
 	return strings.Join(lines, "\n")
