@@ -182,10 +182,14 @@ func (t *tester) watchLiveness(e *faultRecord, h *host) func(context.Context) {
 		witness := e.findWitness()
 		for witness != nil && deadline.Sleep(ctx, time.Second/2) == nil {
 			if c, _, err := t.fetchView(ctx, witness); err == nil {
-				i := slices.IndexFunc(c.Nodes, func(n schema.Node) bool { return n.Name == h.name && n.Member })
-				t.recordOutcome(starvedAlive, i >= 0 && c.Nodes[i].Alive)
-				t.recordOutcome(starvedRunning, i >= 0 && c.Nodes[i].MayBeRunning())
+				t.recordOutcome(starvedAlive, isLiveMember(c.Nodes, h.name))
 			}
 		}
 	}
+}
+
+// isLiveMember reports whether the named node is a member that gossip has not declared dead. A late node does not count: gossip has
+// declared it dead, and only its connections show that the process exists, as they would for a frozen one.
+func isLiveMember(nodes []schema.Node, name string) bool {
+	return slices.ContainsFunc(nodes, func(n schema.Node) bool { return n.Name == name && n.Member && n.Alive })
 }

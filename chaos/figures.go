@@ -45,7 +45,6 @@ var (
 	unsyncedWrites = goalMetric{text: "writes that needed the failing disk were not acknowledged"}
 	stopTime       = goalMetric{"the node stopped writing after its syncs began to fail", 1}
 	starvedAlive   = goalMetric{text: "status checks showed the starved node as a live member"}
-	starvedRunning = goalMetric{text: "status checks showed the starved node as live or late, and not as dead"}
 )
 
 func (t *tester) recordValue(m goalMetric, value float64) {

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/chaos/schedule"
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 func sampleAt(h *host, second int, took time.Duration, ok bool) sample {
@@ -112,6 +113,28 @@ func TestUndecidedHistoryIsViolation(t *testing.T) {
 		l.budget = budget
 		if l.checkHistory(&v, o, o.history); v.Violations != broken {
 			t.Errorf("budget %d: %+v", budget, v)
+		}
+	}
+}
+
+func TestStarvedNodeMustNeverBeDeclaredDead(t *testing.T) {
+	alive := schema.Node{Name: "n1", Member: true, Alive: true}
+	for name, c := range map[string]struct {
+		once     schema.Node
+		isMissed bool
+	}{
+		"alive":        {alive, false},
+		"down":         {schema.Node{Name: "n1", Member: true}, true},
+		"late":         {schema.Node{Name: "n1", Member: true, Late: true}, true},
+		"not a member": {schema.Node{Name: "n1", Alive: true}, true},
+		"not listed":   {schema.Node{Name: "n2", Member: true, Alive: true}, true},
+	} {
+		run := tester{measurements: make(map[goalMetric][]float64)}
+		for _, shown := range []schema.Node{alive, c.once, alive} {
+			run.recordOutcome(starvedAlive, isLiveMember([]schema.Node{shown}, "n1"))
+		}
+		if figure := starvedAlive.toFigure(run.measurements[starvedAlive]); (figure.Missed != "") != c.isMissed {
+			t.Errorf("%s in one check: the figure is %+v, want missed = %t", name, figure, c.isMissed)
 		}
 	}
 }

@@ -252,7 +252,7 @@ var faultRows = []row{
 			"each, and is not declared dead.",
 		short:    faultCommand(20, 3, "memory,descriptors,processor --hold 15s") + smallCluster,
 		full:     faultCommand(20, 3, "memory,descriptors,processor --hold 10m"),
-		headline: []string{faultCount, `\d+ crashes`, lostWrites, `\S+ of \S+ status checks .* not as dead`},
+		headline: []string{faultCount, `\d+ crashes`, lostWrites, `\S+ of \S+ status checks .* as a live member`},
 		quiet:    true,
 	},
 	{
