@@ -298,7 +298,7 @@ func (s *soak) reportProgress() {
 		for _, count := range p.byRound {
 			sums[p.unit] += int(count)
 		}
-		if rate := findTrend(p.byRound); len(p.byRound) >= minTrendSamples && rate.late < rate.early/2 {
+		if rate := findTrend(p.byRound, computeMean); len(p.byRound) >= minTrendSamples && rate.late < rate.early/2 {
 			s.addMissf("a client has slowed from %.0f to %.0f %s per round", rate.early, rate.late, p.unit)
 		}
 	}

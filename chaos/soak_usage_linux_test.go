@@ -42,14 +42,14 @@ var resources = [...]struct {
 	unit  string
 	limit growthLimit
 }{
-	heapMB:         {"MB heap", growthLimit{0.1, 3}},
-	anonymousMB:    {"MB RSS", growthLimit{0.15, 8}},
-	goroutineCount: {"goroutines", growthLimit{0.05, 10}},
-	openFiles:      {"fds", growthLimit{0.1, 8}},
-	diskFiles:      {"files", growthLimit{0.2, 4}},
-	diskMB:         {"MB disk", growthLimit{0.25, 16}},
-	storedRecords:  {"records", growthLimit{0.1, 0}},
-	cpuMicros:      {"µs/request", growthLimit{0.2, 5}},
+	heapMB:         {"MB heap", growthLimit{share: 0.1, amount: 3}},
+	anonymousMB:    {"MB RSS", growthLimit{share: 0.15, amount: 8}},
+	goroutineCount: {"goroutines", goroutineLimit},
+	openFiles:      {"fds", openFileLimit},
+	diskFiles:      {"files", growthLimit{share: 0.2, amount: 4}},
+	diskMB:         {"MB disk", growthLimit{share: 0.25, amount: 16}},
+	storedRecords:  {"records", growthLimit{share: 0.1}},
+	cpuMicros:      {"µs/request", growthLimit{share: 0.2, amount: 5}},
 }
 
 type usageSample map[resource]float64
@@ -127,9 +127,9 @@ func (l *usageLog) reportTrends() {
 			if len(series) < 2 {
 				continue
 			}
-			change := findTrend(series)
+			change, isLevel := resources[r].limit.checkSeries(series)
 			text := fmt.Sprintf("%.0f to %.0f %s", change.early, change.late, resources[r].unit)
-			if parts, all = append(parts, text), all+1; change.isLevel(resources[r].limit) {
+			if parts, all = append(parts, text), all+1; isLevel {
 				level++
 			} else if len(series) >= minTrendSamples {
 				l.soak.addMissf("%s keeps growing, from %s", subject.name, text)
@@ -153,19 +153,23 @@ func (u usageSample) addNode(site *soakSite, n *clustertest.Node) (failures erro
 		return text
 	}
 	fetch("/debug/pprof/heap?gc=1") // pooled buffers survive one garbage collection
-	files := map[string][]byte{"heap": fetch("/debug/pprof/heap?gc=1"), "metrics": fetch("/metrics")}
+	files := map[string][]byte{
+		"heap": fetch("/debug/pprof/heap?gc=1"), "metrics": fetch("/metrics"), "goroutines": fetch("/debug/pprof/goroutine?debug=1"),
+	}
+	count := countGoroutines(string(files["goroutines"]))
+	if u[goroutineCount] += float64(count); count == 0 {
+		failures = cmp.Or(failures, errors.New("the goroutine profile is empty"))
+	}
 	u[storedRecords] += float64(bytes.Count(fetch(fmt.Sprint("/replica?brief=true&partition=0-", soakPartitions-1)), []byte("\n")))
 	u[cpuMicros] += float64(site.soak.exitedCPU[n].Microseconds())
 	if n.Slot == 0 { // these files show the cause of a leak without another run
-		files["goroutines"] = fetch("/debug/pprof/goroutine?debug=1")
 		for kind, content := range files {
 			name := fmt.Sprintf("%s-%04.0fs.%s", n.Name, time.Since(site.soak.began).Seconds(), kind)
 			failures = cmp.Or(failures, os.WriteFile(filepath.Join(site.T.ArtifactDir(), name), content, 0o600))
 		}
 	}
 	return cmp.Or(failures, u.addProcess(n.PID()), u.addDirectory(n.DataDir()),
-		u.addField(heapMB, files["metrics"], "go_gc_heap_live_bytes ", 1e-6),
-		u.addField(goroutineCount, files["metrics"], "go_goroutines ", 1))
+		u.addField(heapMB, files["metrics"], "go_gc_heap_live_bytes ", 1e-6))
 }
 
 // addField adds the number from the line of text that begins with label.
