@@ -40,7 +40,7 @@ func copyConfig(t *testing.T, nodes []*Node, i int, seeds ...string) Config {
 	return cfg
 }
 
-// TestStagingCopy follows docs/copies.md, after a first attempt in which the operator has forgotten the new secret.
+// TestStagingCopy follows docs/operating.md, after a first attempt in which the operator has forgotten the new secret.
 func TestStagingCopy(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {

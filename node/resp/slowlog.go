@@ -63,7 +63,7 @@ func (c *client) logSlow(ctx context.Context, e slowlog.Entry, bucket string, to
 
 var slowLogCommand = command.Spec{
 	Name: "slowlog", Arity: -2, Summary: "Manages the node's log of slow requests.",
-	Differs: "The [slow log](../operating.md#find-slow-requests) also has this node's HTTP requests. It shows keys, but no other arguments.",
+	Differs: "The [slow log](../monitoring.md#find-slow-requests) also has this node's HTTP requests. It shows keys, but no other arguments.",
 	Subcommands: []command.Spec{
 		{
 			Name: "get", Syntax: "[count]", Arity: -2, Flags: command.NoScript, Run: onConnection(handleSlowLogGet),

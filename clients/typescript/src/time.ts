@@ -56,7 +56,7 @@ const MAX_ROUND_TRIP = 10_000;
 const REFUSAL_MARGIN = 30_000;
 
 /**
- * Estimates the cluster's time for write IDs, by the rule in docs/proxies.md.
+ * Estimates the cluster's time for write IDs, by the rule in docs/retries.md.
  *
  * It keeps a sample for each endpoint, and applies the smallest offset. It therefore leaves the local time unchanged as long as any
  * endpoint agrees with it.

@@ -1,5 +1,5 @@
 // Package writeclock estimates the cluster's time from Date headers, so that a client with a wrong clock can create write IDs.
-// The Python and TypeScript clients follow the same rule, which docs/proxies.md describes.
+// The Python and TypeScript clients follow the same rule, which docs/retries.md describes.
 package writeclock
 
 import (

@@ -19,8 +19,11 @@ import (
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
-// A recipe is a section of one of these pages that has commands or numbered steps.
-var recipePages = []string{"backup", "restore", "copies", "recovery", "reference/recovery", "reference/formats"}
+// A recipe is a section of one of these pages that has commands or numbered steps. If a heading follows the page's name, only the
+// part of the page from that heading on counts.
+var recipePages = []string{
+	"backup", "restore", "operating#Moving and copying nodes", "recovery", "reference/recovery", "reference/formats",
+}
 
 // A scenario causes the failure that a recipe is for, and performs the steps that the page gives only in prose. Any commands that it
 // has not run from the page run afterward. The cluster must then have the data in [rehearsal.want].
@@ -75,7 +78,9 @@ func readRecipes(t *testing.T) map[string][]pageCommand {
 	t.Helper()
 	recipes := make(map[string][]pageCommand)
 	for _, page := range recipePages {
-		for _, section := range pageHeading.Split(readRepositoryFile(t, "docs/"+page+".md"), -1) {
+		page, firstHeading, _ := strings.Cut(page, "#")
+		_, text, _ := strings.Cut(readRepositoryFile(t, "docs/"+page+".md"), "# "+firstHeading)
+		for _, section := range pageHeading.Split(text, -1) {
 			commands := parseCommands(numberedStep.ReplaceAllStringFunc(section, func(step string) string {
 				var block strings.Builder
 				for _, m := range commandInStep.FindAllStringSubmatch(step, -1) {
