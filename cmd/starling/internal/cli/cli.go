@@ -47,6 +47,9 @@ type commandLine struct {
 	Tour  labcmd.TourCmd    `cmd:"" group:"run" help:"Show gossip, quorums, repair and more, in nine experiments."`
 	Serve servecmd.ServeCmd `cmd:"" group:"run" help:"Run a node."`
 
+	Bench labcmd.BenchCmd `cmd:"" group:"lab" help:"Run benchmarks."`
+	Chaos labcmd.ChaosCmd `cmd:"" group:"lab" help:"Inject faults under load and check the guarantees."`
+
 	Put     datacmd.PutCmd      `cmd:"" group:"data" help:"Store a value."`
 	Get     datacmd.GetCmd      `cmd:"" group:"data" help:"Print a value."`
 	Delete  datacmd.DeleteCmd   `cmd:"" group:"data" help:"Delete a key."`
@@ -84,11 +87,9 @@ type commandLine struct {
 	CA     admincmd.CACmd     `cmd:"" group:"security" name:"ca" help:"Print the cluster's CA certificate."`
 	Secret admincmd.SecretCmd `cmd:"" group:"security" help:"Show the progress of a secret rotation."`
 
-	Bench      labcmd.BenchCmd `cmd:"" group:"other" help:"Run benchmarks."`
-	Chaos      labcmd.ChaosCmd `cmd:"" group:"other" help:"Inject faults under load and check the guarantees."`
-	Completion completionCmd   `cmd:"" group:"other" help:"Print a completion script for bash, zsh or fish."`
-	Version    versionCmd      `cmd:"" group:"other" help:"Print the version."`
-	HelpCmd    helpCmd         `cmd:"" group:"other" name:"help" help:"Show the help for a command."`
+	Completion completionCmd `cmd:"" group:"other" help:"Print a completion script for bash, zsh or fish."`
+	Version    versionCmd    `cmd:"" group:"other" help:"Print the version."`
+	HelpCmd    helpCmd       `cmd:"" group:"other" name:"help" help:"Show the help for a command."`
 
 	Release versionFlag `name:"version" help:"Print the version."`
 }
@@ -101,6 +102,10 @@ func (*commandLine) Help() string {
   starling dev
   starling put carts/ann milk
   starling get carts/ann
+
+To run a benchmark, or a test that kills nodes, each on a cluster of its own:
+  starling bench --own 3
+  starling chaos --faults kill --duration 1m
 
 Exit codes:
 ` + base.ExitCodesHelp
@@ -146,7 +151,7 @@ func run(ctx context.Context, env *base.Env, args []string) (code int) {
 		return base.ExitUsage
 	}
 	if err != nil {
-		base.Printf(env.Stderr, "starling: %s\n", strings.TrimSpace(addCommandList(err).Error()))
+		base.Printf(env.Stderr, "starling: %s\n", strings.TrimSpace(explainUnknownCommand(err).Error()))
 	}
 	return base.ExitCode(err)
 }
@@ -200,11 +205,18 @@ func printUsageIfCommandMissing(err error) bool {
 	return ok && strings.HasPrefix(err.Error(), "expected one of") && e.Context.PrintUsage(false) == nil
 }
 
-// addCommandList appends the valid subcommands to a parser error about an unknown subcommand. It returns
+// explainUnknownCommand adds advice to a parser error about an unknown command or subcommand. It returns
 // other errors unchanged.
-func addCommandList(err error) error {
+func explainUnknownCommand(err error) error {
 	e, ok := errors.AsType[*kong.ParseError](err)
-	if !ok || !strings.HasPrefix(err.Error(), "unexpected argument") || len(e.Context.Path) < 2 {
+	if !ok || !strings.HasPrefix(err.Error(), "unexpected argument") {
+		return err
+	}
+	if len(e.Context.Path) < 2 {
+		// Users of other Dynamo-style stores try this name. The parser goes by spelling, and would suggest "link".
+		if len(e.Context.Args) > 0 && e.Context.Args[0] == "ring" {
+			return base.Usagef("there is no command ring: starling status shows the nodes and their shares of the ring")
+		}
 		return err
 	}
 	at := e.Context.Path[len(e.Context.Path)-1].Command

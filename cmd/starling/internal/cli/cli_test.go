@@ -109,6 +109,15 @@ func TestHelpCommand(t *testing.T) {
 	}
 }
 
+func TestRingSuggestsStatus(t *testing.T) {
+	for _, args := range [][]string{{"ring"}, {"ring", "show"}, {"help", "ring"}} {
+		r := starling(t, "", args...)
+		if r.code != base.ExitUsage || !strings.Contains(r.err, "starling status") || strings.Contains(r.err, "link") {
+			t.Errorf("%q: %+v", args, r)
+		}
+	}
+}
+
 func TestVersion(t *testing.T) {
 	for _, args := range [][]string{{"version"}, {"--version"}, {"serve", "--version"}} {
 		if r := starling(t, "", args...); r.code != 0 || r.err != "" || !strings.HasPrefix(r.out, "starling "+node.Version()+", go") {

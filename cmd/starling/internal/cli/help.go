@@ -10,7 +10,7 @@ import (
 // commandGroups are the headings under which --help lists the commands.
 var commandGroups = kong.Groups{
 	"run": "Running nodes:", "data": "Reading and writing data:", "admin": "Operating a cluster:", "security": "Security:",
-	"other": "Other commands:",
+	"lab": "Benchmarks and chaos tests:", "other": "Other commands:",
 }
 
 // flagGroups are the headings under which --help lists the flags of a command. The lines after a heading describe the group.

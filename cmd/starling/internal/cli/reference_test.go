@@ -28,7 +28,11 @@ func parseModel(t *testing.T) *kong.Node {
 func TestCommandReference(t *testing.T) {
 	root := parseModel(t)
 	page := commandPage{t: t, described: map[option]*kong.Node{}}
-	groups := groupBy(visibleCommands(root), func(c *kong.Node) kong.Group { return *c.Group })
+	// A shared flag is described at the first command that has it, which should be put and not bench.
+	commands := visibleCommands(root)
+	isLab := func(c *kong.Node) bool { return c.Group.Key == "lab" }
+	lab := slices.DeleteFunc(slices.Clone(commands), func(c *kong.Node) bool { return !isLab(c) })
+	groups := groupBy(append(slices.DeleteFunc(commands, isLab), lab...), func(c *kong.Node) kong.Group { return *c.Group })
 	index := make([][]string, 0, len(groups))
 	for _, group := range groups {
 		var links []string
