@@ -278,7 +278,7 @@ func (p *devPrinter) printEvent(e devcluster.Event) {
 		}
 		base.Printf(p.out, "%-4s pid %-8d %s  admin %s%s  log %s\n", e.Name, e.PID, e.Client, e.Admin, redis, e.Log)
 		if p.ready == p.nodes {
-			p.printInstructions(e.Admin)
+			p.printInstructions()
 		}
 	case devcluster.EventNetwork:
 		base.Printf(p.out, "%s\n", networkLabel+e.Network)
@@ -287,7 +287,7 @@ func (p *devPrinter) printEvent(e devcluster.Event) {
 	}
 }
 
-func (p *devPrinter) printInstructions(admin string) {
+func (p *devPrinter) printInstructions() {
 	end := "stops the cluster and deletes its data, which --dir would keep"
 	if p.keepsData {
 		end = "stops the cluster; the same command starts it again with its data"
@@ -297,7 +297,8 @@ func (p *devPrinter) printInstructions(admin string) {
 	} else {
 		base.Printf(p.out, "ready: Ctrl-C %s\nin another terminal: %s put carts/ann milk%s\n", end, p.command, p.endpointFlag())
 		base.Printf(p.out, "for commands that need the cluster secret: export STARLING_SECRET_FILE=%s\n", p.quoteSecretPath(""))
-		base.Printf(p.out, "in a browser: the console is at %s/, and at every other admin address\n", admin)
+		first := devcluster.Plan{PortBase: p.portBase}.Node(1)
+		base.Printf(p.out, "in a browser: the console is at http://%s/, and at every other admin address\n", first.Admin)
 	}
 	if p.hasLoad {
 		base.Printf(p.out, "load: about %d requests per second go to the bucket %q\n", loadRate, loadBucket)
