@@ -239,7 +239,7 @@ func (n *Node) describeMachine() *schema.Machine {
 		OtherCluster:  n.gossip.OtherCluster(),
 		GossipBlocked: n.gossip.PeersWithoutUDP(), NameConflicts: n.gossip.NameConflicts(nameConflictWindow), RoundTrips: n.reportRoundTrips(),
 	}
-	m.DiskResume = n.Options().Storage.HighWater
+	m.DiskResume, m.Development = n.Options().Storage.HighWater, n.cfg.DevSocket != ""
 	m.DiskInMemory, m.MemoryLimit = datadir.IsInMemory(n.cfg.Dir), n.cfg.MemoryLimit
 	m.Pauses, m.Paused = n.pauses.SumRecent()
 	files, err := fdlimit.Get()

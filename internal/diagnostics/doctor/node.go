@@ -68,7 +68,7 @@ func (e *examination) checkMemoryLimit(name string, m schema.MemoryLimit) {
 // checkMachine checks a node's memory and open file limits, file system, free space, fsync latency and certificate.
 func (e *examination) checkMachine(name string, m schema.Machine) {
 	e.checkMemoryLimit(name, m.MemoryLimit)
-	if m.DiskInMemory {
+	if m.DiskInMemory && !m.Development { // a development cluster is in the temporary directory, which is often a tmpfs
 		f := DescribeVolatileDisk(name)
 		e.addf(f.Level, f.Row, f.Remedy, "%s", f.Text)
 	}

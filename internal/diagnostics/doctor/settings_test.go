@@ -1,6 +1,7 @@
 package doctor
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
@@ -62,6 +63,15 @@ func TestEachMistakeHasOneFinding(t *testing.T) {
 		if found := Examine(s, now); len(found) != 2 || !strings.Contains(string(found[0].Row)+": "+found[0].Text, want) {
 			t.Errorf("got %v, want only %q", found, want)
 		}
+	}
+}
+
+func TestDevelopmentClusterMayBeInMemory(t *testing.T) {
+	s := healthyState()
+	m := s.Repairs["n2"].Machine
+	m.DiskInMemory, m.Development = true, true
+	if found := Examine(s, now); slices.ContainsFunc(found, func(f Finding) bool { return f.Level != OK }) {
+		t.Errorf("got %v, want no problem", found)
 	}
 }
 

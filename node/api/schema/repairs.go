@@ -145,6 +145,8 @@ type Machine struct {
 	DiskResume uint64 `json:"disk_resume_bytes,omitempty"`
 	// DiskInMemory means that the data directory is on a file system that a reboot erases.
 	DiskInMemory bool `json:"disk_in_memory,omitempty"`
+	// Development is set on the nodes of a development cluster. It is absent before release 0.7.
+	Development bool `json:"development,omitempty"`
 	// MemoryLimit is absent before release 0.6.
 	MemoryLimit MemoryLimit `json:"memory_limit,omitzero"`
 	// Pauses counts how often the process did not run for 100 ms or more in the last five minutes. Paused is the total time.
