@@ -2,10 +2,14 @@ package node
 
 import (
 	"bytes"
+	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
 	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
@@ -42,5 +46,37 @@ func TestPreflightChecksSeeds(t *testing.T) {
 		if refused > 0 {
 			t.Errorf("the seed refused a node: %v", reason)
 		}
+	}
+}
+
+// The engine changes its files in place, so a copy that was made with cp -al does not survive a start of the original.
+func TestHardLinksAreReported(t *testing.T) {
+	t.Parallel()
+	cfg := testConfig(t, 0, 1, nil)
+	countWarnings := func() int {
+		t.Helper()
+		core, logs := observer.New(zap.WarnLevel)
+		n, err := Start(t.Context(), cfg, zap.New(core))
+		if err != nil {
+			t.Fatal(err)
+		}
+		waitReady(t, n)
+		if err := n.Close(); err != nil {
+			t.Fatal(err)
+		}
+		return logs.FilterMessageSnippet("hard links").Len()
+	}
+	if got := countWarnings(); got != 0 {
+		t.Errorf("%d warnings without a hard link", got)
+	}
+	manifest := filepath.Join(cfg.Dir, "engine", "MANIFEST")
+	if err := os.Link(manifest, filepath.Join(t.TempDir(), "MANIFEST")); err != nil {
+		t.Fatal(err)
+	}
+	if found := fmt.Sprint(Preflight(t.Context(), cfg, zap.NewNop())); !strings.Contains(found, manifest+" has a hard link") {
+		t.Errorf("the doctor does not name the link: %s", found)
+	}
+	if got := countWarnings(); got != 1 {
+		t.Errorf("%d warnings with a hard link, want 1", got)
 	}
 }

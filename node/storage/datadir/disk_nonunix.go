@@ -18,6 +18,9 @@ func DiskSpace(string) (free, total uint64, err error) { return 0, 0, errNeedsUn
 // DiskUsed always returns 0, because this system does not support data directories.
 func DiskUsed(string) uint64 { return 0 }
 
+// FindHardLink always returns "", because this system does not support data directories.
+func FindHardLink(string) string { return "" }
+
 func checkAccess(string) error { return errNeedsUnix }
 
 func tryLock(*os.File) error { return errNeedsUnix }

@@ -39,6 +39,20 @@ func DiskUsed(dir string) (bytes uint64) {
 	return bytes
 }
 
+// FindHardLink returns the path of a file under dir that has a second hard link, or "" if it finds none. The storage engine changes
+// its files in place, so opening either of two directories that share files, as after cp -al, ruins the other one.
+func FindHardLink(dir string) (found string) {
+	_ = filepath.WalkDir(dir+string(filepath.Separator), func(path string, entry fs.DirEntry, err error) error {
+		var st unix.Stat_t
+		if err == nil && entry.Type().IsRegular() && unix.Lstat(path, &st) == nil && st.Nlink > 1 {
+			found = path
+			return fs.SkipAll
+		}
+		return nil
+	})
+	return found
+}
+
 // checkAccess returns an error unless the process may list, enter and change a directory.
 func checkAccess(dir string) error { return unix.Access(dir, unix.R_OK|unix.W_OK|unix.X_OK) }
 
