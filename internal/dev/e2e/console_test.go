@@ -166,6 +166,8 @@ func TestConsoleData(t *testing.T) {
 	home := c.consoleURL()
 	p := openConsole(t, home+"#/data")
 	p.awaitText("#buckets", "605")
+	p.await("the ~ in the name of a bucket is not explained as an estimate", 20*time.Second,
+		`document.querySelector("#buckets .note").textContent.startsWith("The size counts")`)
 	p.click(`a[href="#/key"]`)
 	p.await("the Key box is shown", 20*time.Second, `document.querySelector("input[name=key]")`)
 	p.do(chromedp.SendKeys(chromedp.CSS("input[name=key]"), "shop\n"))
@@ -231,6 +233,8 @@ func TestConsoleData(t *testing.T) {
 	p.awaitText("#log-level [aria-pressed=true]", "warn")
 	p.do(chromedp.EmulateViewport(390, 900))
 	p.await("the page fits a phone", 20*time.Second, `document.documentElement.scrollWidth <= 390`)
+	p.await("no address in the slow log is broken across lines", 20*time.Second,
+		`Math.max(...[...document.querySelectorAll("#slowlog .address")].map((e) => e.getClientRects().length)) === 1`)
 	p.checkBrowserLog(home)
 }
 

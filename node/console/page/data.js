@@ -87,7 +87,8 @@ function bucketsCard(state) {
           h('a', { class: 'name', href: `#/data/${b.bucket}` }, b.bucket), approximately(b.usage) + count(b.usage.keys), sizeOf(b), propertiesOf(b),
         ])),
         all.length > pageSize && pageControls({ offset: bucketOffset, known: all.length, move: (offset) => { bucketOffset = offset; state.draw(); } }),
-        h('p', { class: 'muted note' }, 'A ~ marks an estimate from a sample. The size counts names and values once, so it differs from the space on disk.'),
+        h('p', { class: 'muted note' }, all.some((b) => !b.usage.exact) && 'A ~ before a number marks an estimate from a sample. ',
+          'The size counts names and values once, so it differs from the space on disk.'),
       ],
       silentNodes(silent, 'did not count its keys'),
     ];

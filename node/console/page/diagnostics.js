@@ -49,7 +49,8 @@ function slowRow(entry) {
     [entry.command, entry.status && ` (${entry.status})`, entry.pipelined && ` (pipeline of ${count(entry.pipelined)})`, ' ', h('small', {}, describeQuorum(entry))],
     key === undefined ? entry.bucket ?? '–' : [keyLink(entry.bucket, key), others.length > 0 && ` and ${others.length} more`],
     describeWait(entry) || '–',
-    h('span', { class: 'name' }, [entry.client, entry.client_name && printable(bytesOf(entry.client_name))].filter(Boolean).join(' ') || '–',
+    h('span', { class: 'name' }, h('span', { class: 'address' }, entry.client || '–'),
+      entry.client_name && ` ${printable(bytesOf(entry.client_name))}`,
       entry.traceparent && h('small', { title: `traceparent ${entry.traceparent}` }, `trace ${entry.traceparent.split('-')[1]}`)),
   ];
 }
