@@ -2,7 +2,9 @@ package node
 
 import (
 	"fmt"
+	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -137,6 +139,67 @@ func TestClusterMode(t *testing.T) {
 			got := []string{sendCommands(t, nodes[0], commands), sendCommands(t, nodes[1], commands)}
 			slices.Sort(got)
 			return slices.Equal(got, want)
+		})
+	}
+}
+
+// listKeys adds up the replies of some nodes to DBSIZE, as a cluster client does. It stops at the first error.
+func listKeys(t *testing.T, nodes ...*Node) (sum int, failure string) {
+	t.Helper()
+	for _, n := range nodes {
+		reply := sendCommands(t, n, "DBSIZE")
+		count, err := strconv.Atoi(reply)
+		if err != nil {
+			return 0, reply
+		}
+		sum += count
+	}
+	return sum, ""
+}
+
+// Clients fetch a list while each node is down, so that no node is in all lists. A client that keeps any of them must still
+// count each key once.
+func TestListingAfterRollingRestart(t *testing.T) {
+	t.Parallel()
+	nodes := startModes(t, resp.ClusterMode, resp.ClusterMode, resp.ClusterMode)
+	// awaitList fetches lists from a node until one has the given size, and returns the index of the node with slot 0.
+	awaitList := func(seed *Node, size int) (primary int) {
+		awaitReply(t, seed, "CLUSTER INFO", fmt.Sprint("cluster_known_nodes:", size))
+		waitFor(t, "a running node has slot 0", func() bool {
+			list := sendCommands(t, seed, "CLUSTER NODES")
+			primary = slices.IndexFunc(nodes, func(n *Node) bool {
+				return n != nil && regexp.MustCompile(regexp.QuoteMeta(n.RedisAddress())+"@.* connected 0-").MatchString(list)
+			})
+			return primary >= 0
+		})
+		return primary
+	}
+	awaitReply(t, nodes[0], "SET a 1", "OK")
+	primary := awaitList(nodes[0], 3)
+	for i, old := range nodes {
+		seed := nodes[(i+1)%3]
+		cfg := old.cfg
+		cfg.Redis.Listen, cfg.Seeds = old.RedisAddress(), []string{seed.gossip.Address()}
+		if err := old.Close(); err != nil {
+			t.Fatal(err)
+		}
+		nodes[i] = nil
+		awaitList(seed, 2)
+		nodes[i] = startNode(t, cfg)
+		waitReady(t, nodes[i])
+		primary = awaitList(seed, 3)
+	}
+	a, b, c := nodes[primary], nodes[(primary+1)%3], nodes[(primary+2)%3]
+	for i, list := range [][]*Node{{b, c}, {c, b}, {c, b, a}, {a, b, c}, {b, a}} {
+		waitFor(t, "a client that never refreshes stops failing", func() bool {
+			if i > 0 {
+				sendCommands(t, b, "CLUSTER SLOTS") // another process at the client's address
+			}
+			sum, failure := listKeys(t, list...)
+			if failure == "" && sum != 1 {
+				t.Errorf("a list of %d nodes counts the key %d times", len(list), sum)
+			}
+			return failure == ""
 		})
 	}
 }

@@ -257,23 +257,22 @@ func (c *call) runClusterListing(cmd *command.Spec) error {
 	if cmd.Name == "scan" && c.Text(1) != "0" { // a scan ends at the node where it began
 		return c.runHere(cmd, separateRequests)
 	}
-	r := c.server.Roster.AwaitSettled(c.Ctx, agreementWait)
-	if !r.Settled {
-		return proto.Error("TRYAGAIN the nodes do not agree yet on which of them lists the keys")
-	}
 	listing := roster.Listing{ClientIP: c.client.formatIP(), ConnectEpoch: c.client.rosterEpoch}
 	// Jedis sends *{tag}* to the tag's node. But redis-py sends KEYS only to the primary.
 	if pattern := c.findPattern(cmd); hasLiteralTag(pattern, cmd.Name == "scan") {
 		listing.HasSlot, listing.Slot = true, ComputeSlot(pattern)
 	}
-	switch r.ChooseReply(listing) {
+	// No error closes the connection. ioredis would remove the node from its list without a refresh, and then find no keys.
+	switch c.server.Roster.DecideListing(c.Ctx, listing, agreementWait) {
 	case roster.ListAll:
 		return c.runHere(cmd, separateRequests)
 	case roster.RequestRefresh:
-		c.server.Roster.RecordWarning(listing.ClientIP)
-		c.server.Roster.AwaitSettled(c.Ctx, discoveryWait) // the client may refresh at any node
-		c.client.closing = true
+		c.client.rosterEpoch = 0 // the connection's age causes only one error
 		return c.server.unavailableError("a newer node lists the keys: refresh the list of nodes, and try again")
+	case roster.RequestRestart: // after CLUSTERDOWN or TRYAGAIN, some clients would repeat only this node's request
+		return proto.Errorf("another node may have returned the same keys: discard all replies, and send the command to all nodes again")
+	case roster.RequestRetry:
+		return proto.Error("TRYAGAIN the nodes do not agree yet on which of them lists the keys")
 	case roster.ListNothing:
 	}
 	return c.runHere(cmd, listsNothing)

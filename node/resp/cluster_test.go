@@ -51,7 +51,7 @@ func TestListingFailsIfClientMayNotKnowPrimary(t *testing.T) {
 			nodes[1-healthy].isHealthy.Store(false)
 			time.Sleep(5 * time.Second)
 		}
-		nodes[0].tracker.RecordWarning("") // the roster can change only in virtual time
+		nodes[1].tracker.DecideListing(t.Context(), roster.Listing{}, time.Second) // the roster can change only in virtual time
 		time.Sleep(time.Second)
 	})
 	s.Mode, s.Roster = ClusterMode, nodes[0].tracker
@@ -59,7 +59,10 @@ func TestListingFailsIfClientMayNotKnowPrimary(t *testing.T) {
 	var c call
 	c.init(newClient(s, conn), [][]byte{[]byte("keys"), []byte("*")})
 	c.client.rosterEpoch = before.Epoch
-	if err := c.runClusterListing(s.table.Find(c.Args)); !strings.HasPrefix(fmt.Sprint(err), "CLUSTERDOWN") || !c.client.closing {
+	if err := c.runClusterListing(s.table.Find(c.Args)); !strings.HasPrefix(fmt.Sprint(err), "CLUSTERDOWN") || c.client.closing {
 		t.Errorf("KEYS returned %v, closing: %v", err, c.client.closing)
+	}
+	if c.client.rosterEpoch != 0 {
+		t.Error("the connection would fail again")
 	}
 }

@@ -18,6 +18,20 @@ func trackingBugs() []plantedBug {
 			new:  "slices.Concat(r.Slots)",
 		},
 		{
+			name: "every former primary lists the keys", breaks: "a client with an outdated list finds each key once",
+			pkg: "./node/resp/roster", test: "TestEveryListFindsEachKeyOnce",
+			file: "node/resp/roster/listing.go",
+			old:  "case deputy.node.ID == r.Self.ID, deputy.table == nil:",
+			new:  "case deputy != nil:",
+		},
+		{
+			name: "the primary repeats its deputy's keys", breaks: "a client with an outdated list finds each key once",
+			pkg: "./node/resp/roster", test: "TestEveryListFindsEachKeyOnce",
+			file: "node/resp/roster/listing.go",
+			old:  "choice.reply = RequestRestart",
+			new:  "choice.reply = ListAll",
+		},
+		{
 			name: "an invalidation overtakes a reply", breaks: "a cached value is invalidated after its key changes",
 			pkg: "./node/resp/tracking", test: "TestInvalidationFollowsTheReply",
 			file: "node/resp/tracking/session.go",

@@ -25,13 +25,13 @@ type nodeHistory struct {
 	isInAll     bool
 }
 
-// clientState says whether the clients at an address know the primary. It only increases.
+// clientState says which node lists the keys for the clients at an address. It only increases.
 type clientState byte
 
 const (
-	clientUnknown   clientState = iota
-	clientWarned                // it received an error that asks for a refresh
-	clientRefreshed             // it fetched a list after that error
+	clientWarned       clientState = iota // the address received an error that asks for a refresh
+	clientHasDeputy                       // the node that has this state lists the keys; the other nodes have clientWarned
+	clientKnowsPrimary                    // the primary lists the keys
 )
 
 func (n Node) formatAddress() string { return net.JoinHostPort(n.Host, strconv.Itoa(n.Port)) }
@@ -59,15 +59,31 @@ func (h listHistory) mayHaveAssigned(slot int, n Node) bool {
 	return len(h.nodes) >= maxHistoryEntries
 }
 
+func (h listHistory) hasRoomFor(clientIP string) bool {
+	_, isKnown := h.clients[clientIP]
+	return isKnown || len(h.clients) < maxHistoryEntries
+}
+
 func (h listHistory) mergeWith(other listHistory) listHistory {
-	clients := make(map[string]clientState, len(h.clients))
-	maps.Copy(clients, h.clients)
+	merged := listHistory{nodes: mergeNodes(h.nodes, other.nodes), clients: make(map[string]clientState, len(h.clients))}
+	maps.Copy(merged.clients, h.clients)
 	for address, state := range other.clients {
-		if clients[address] != clientUnknown || len(clients) < maxHistoryEntries {
-			clients[address] = max(clients[address], state)
+		if merged.hasRoomFor(address) {
+			merged.clients[address] = max(merged.clients[address], state)
 		}
 	}
-	return listHistory{nodes: mergeNodes(h.nodes, other.nodes), clients: clients}
+	return merged
+}
+
+// copyForPeer returns the part of a node's history that its peers adopt, so that they do not become deputies too.
+func (h listHistory) copyForPeer() listHistory {
+	h.clients = maps.Clone(h.clients)
+	for address, state := range h.clients {
+		if state == clientHasDeputy {
+			h.clients[address] = clientWarned
+		}
+	}
+	return h
 }
 
 func mergeNodes(a, b map[string]nodeHistory) map[string]nodeHistory {
@@ -119,17 +135,11 @@ func (t *Tracker) RecordList(r *Roster, clientIP string) {
 	added := summarizeList(r)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if r.Primary.ID == t.own.primary && t.history.clients[clientIP] == clientWarned {
-		added.clients = map[string]clientState{clientIP: clientRefreshed}
+	// A primary of release 0.6 does not report its listings, so a refresh has to stand in for them.
+	if _, isKnown := t.history.clients[clientIP]; isKnown && t.hasOldPeer() && r.Primary.ID == t.own.primary {
+		added.clients = map[string]clientState{clientIP: clientKnowsPrimary}
 	}
 	t.announceHistory(added)
-}
-
-// RecordWarning notes that a client receives the error for [RequestRefresh]. The other nodes know this once the roster is settled.
-func (t *Tracker) RecordWarning(clientIP string) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.announceHistory(listHistory{clients: map[string]clientState{clientIP: clientWarned}})
 }
 
 // announceHistory requires t.mu.

@@ -1,5 +1,30 @@
 package roster
 
+import (
+	"context"
+	"time"
+)
+
+// A cluster client sends SCAN, KEYS or DBSIZE to all nodes in its list, and adds up the replies. The primary returns all keys,
+// and the other nodes none. That is exact for every list that names the primary, however old the list is.
+//
+// A list lacks the primary if the client fetched it while that node was down, and all other nodes have restarted since. Once such
+// a list may exist, the nodes observe which of them each client address queries:
+//
+//  1. If the address queries the primary, the other nodes return nothing, as usual.
+//  2. Otherwise one of them fails the request, so that the client refreshes its list.
+//  3. If the address still does not query the primary, one node becomes its deputy, and returns all keys.
+//  4. If the address queries the primary after all, that request fails, because the client may already have all keys from the
+//     deputy. From then on, rule 1 applies.
+//
+// So only one node at a time returns keys to an address. A client still finds none if its list lacks that node, and another client
+// at its address does query it. No rule can serve both: after a rolling restart, clients may hold the lists ab, ac and bc, no one
+// of these nodes is in all three, and their requests look the same.
+
+// primaryWait is how long a node waits to learn that a client also queries the primary. It spares an error to the clients that
+// query all nodes concurrently.
+const primaryWait = 3 * tickInterval
+
 // Listing describes a cluster client's SCAN, KEYS or DBSIZE.
 type Listing struct {
 	HasSlot      bool // the pattern selects a slot, so the client may send it only to that slot's node
@@ -11,34 +36,122 @@ type Listing struct {
 // ListingReply says how a node replies to a [Listing].
 type ListingReply int
 
-// These are the possible replies.
+// These are the possible replies. All but the first two are errors.
 const (
-	ListNothing ListingReply = iota
-	ListAll
-	RequestRefresh // fail, so that the client fetches the current list of nodes
+	ListNothing    ListingReply = iota
+	ListAll                     // return all keys
+	RequestRefresh              // the client should fetch the current list of nodes
+	RequestRestart              // the client must discard the replies of the other nodes
+	RequestRetry                // the nodes do not agree yet on which of them lists the keys
 )
 
-// ChooseReply decides how this node replies to a listing. The node with the listing's slot returns all keys. Another node
-// returns none, unless it had that slot in an earlier list, whose holders may not reach the slot's current node.
-//
-// A request does not show which list its client holds. If in doubt, the node prefers duplicates to missing keys.
-func (r *Roster) ChooseReply(l Listing) ListingReply {
-	switch state := r.history.clients[l.ClientIP]; {
-	case r.Slots.FindOwner(l.Slot).ID == r.Self.ID:
-		return ListAll
-	case !r.history.mayHaveAssigned(l.Slot, r.Self):
-		return ListNothing
-	case l.HasSlot:
-		// Every restart leaves such outdated lists behind, so a refresh by one process says little about others at its address.
-		return ListAll
-	case r.history.nodes[r.Primary.formatAddress()].isInAll:
-		return ListNothing
-	case l.ConnectEpoch != 0 && l.ConnectEpoch < r.PrimaryEpoch: // another process may have refreshed
-		return RequestRefresh
-	case state == clientRefreshed:
-		return ListNothing
-	case state == clientUnknown && len(r.history.clients) < maxHistoryEntries:
-		return RequestRefresh
+// DecideListing returns this node's reply to a listing. The timeout limits each wait for the other nodes.
+func (t *Tracker) DecideListing(ctx context.Context, l Listing, timeout time.Duration) ListingReply {
+	// The primary does not wait before it looks for a deputy. If two clients had the deputy's keys, the second one would
+	// otherwise wait until the first had ended the deputy's role, and then receive the keys again.
+	if r := t.Current(); r.Primary.ID == r.Self.ID && r.mayLackPrimary(l) {
+		if reply := t.recordListing(l); reply == RequestRestart {
+			t.AwaitSettled(ctx, timeout)
+			return reply
+		}
 	}
-	return ListAll // a client that never refreshes must not fail forever
+	isUnclaimed := func(r *Roster) bool { return r.Primary.ID != r.Self.ID && r.chooseReply(l).record }
+	r := t.AwaitSettled(ctx, timeout)
+	if r.Settled && isUnclaimed(r) {
+		t.awaitRoster(ctx, primaryWait, func(r *Roster) bool { return !isUnclaimed(r) })
+		reply := t.recordListing(l)
+		// A deputy returns keys only after the other nodes know of it, and it has learned whether one of them came first.
+		if r = t.AwaitSettled(ctx, timeout); reply == RequestRefresh {
+			return reply
+		}
+	}
+	if !r.Settled {
+		return RequestRetry
+	}
+	return r.chooseReply(l).reply
+}
+
+// recordListing announces what a listing shows about its client, and returns the preliminary reply.
+func (t *Tracker) recordListing(l Listing) ListingReply {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	choice := t.Current().chooseReply(l)
+	if choice.record {
+		if t.hasOldPeer() { // release 0.6 ignores a refresh unless the client has at least this state
+			choice.state = max(choice.state, clientHasDeputy)
+		}
+		t.announceHistory(listHistory{clients: map[string]clientState{l.ClientIP: choice.state}})
+	}
+	return choice.reply
+}
+
+// listingChoice is a reply, and optionally a new state for the client's address.
+type listingChoice struct {
+	reply  ListingReply
+	record bool
+	state  clientState
+}
+
+// chooseReply applies the rules above.
+//
+// For a pattern with a hash tag, each node that had the tag's slot in some list returns all keys. Such a request may go to only
+// one node, so duplicates are the only alternative to missing keys.
+func (r *Roster) chooseReply(l Listing) listingChoice {
+	isOwner := r.Slots.FindOwner(l.Slot).ID == r.Self.ID
+	switch {
+	case !isOwner && !r.history.mayHaveAssigned(l.Slot, r.Self):
+		return listingChoice{reply: ListNothing}
+	case r.mayLackPrimary(l) && r.Primary.ID == r.Self.ID:
+		return r.chooseAsPrimary(l)
+	case r.mayLackPrimary(l):
+		return r.chooseAsFormerPrimary(l)
+	case isOwner || l.HasSlot:
+		return listingChoice{reply: ListAll}
+	}
+	return listingChoice{reply: ListNothing}
+}
+
+// mayLackPrimary reports whether the listing is meant for the primary, and some client was given a list without that node.
+func (r *Roster) mayLackPrimary(l Listing) bool {
+	return !l.HasSlot && len(r.history.nodes) > 0 && !r.history.nodes[r.Primary.formatAddress()].isInAll
+}
+
+func (r *Roster) chooseAsPrimary(l Listing) listingChoice {
+	choice := listingChoice{reply: ListAll, record: r.history.clients[l.ClientIP] != clientKnowsPrimary, state: clientKnowsPrimary}
+	if r.findDeputy(l.ClientIP) != nil {
+		choice.reply = RequestRestart
+		if !r.history.hasRoomFor(l.ClientIP) { // the deputy cannot be told to stop
+			choice.reply = ListNothing
+		}
+	}
+	return choice
+}
+
+func (r *Roster) chooseAsFormerPrimary(l Listing) listingChoice {
+	state, isKnown := r.history.clients[l.ClientIP]
+	switch deputy := r.findDeputy(l.ClientIP); {
+	case state == clientKnowsPrimary && l.ConnectEpoch != 0 && l.ConnectEpoch < r.PrimaryEpoch:
+		return listingChoice{reply: RequestRefresh} // this client is older than the primary, so another may have queried that node
+	case state == clientKnowsPrimary, !r.history.hasRoomFor(l.ClientIP):
+		return listingChoice{reply: ListNothing}
+	case !isKnown:
+		return listingChoice{reply: RequestRefresh, record: true, state: clientWarned}
+	case deputy == nil:
+		return listingChoice{reply: RequestRetry, record: true, state: clientHasDeputy}
+	case deputy.node.ID == r.Self.ID, deputy.table == nil: // release 0.6 also reports the deputies of other nodes as its own
+		return listingChoice{reply: ListAll}
+	}
+	return listingChoice{reply: ListNothing}
+}
+
+// findDeputy returns the status of the node that lists the keys for an address in place of the primary, or nil. If several nodes
+// have volunteered concurrently, the lowest ID wins. The node need not be ready, because clients with old lists still query it.
+func (r *Roster) findDeputy(clientIP string) (deputy *status) {
+	for _, s := range append([]status{{node: r.Self, primary: r.Primary.ID, history: &r.history}}, r.peers...) {
+		isVolunteer := s.history != nil && s.history.clients[clientIP] == clientHasDeputy && s.primary == r.Primary.ID
+		if isVolunteer && s.node.ID != r.Primary.ID && (deputy == nil || s.node.ID < deputy.node.ID) {
+			deputy = &s
+		}
+	}
+	return deputy
 }

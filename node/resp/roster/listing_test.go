@@ -3,12 +3,16 @@ package roster
 import (
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
 )
+
+// replyLetters abbreviates each [ListingReply]: nothing, All, Refresh, reStart and reTry.
+const replyLetters = "-ARST"
 
 func makeRoster(names string) *Roster {
 	r := &Roster{PrimaryEpoch: 5}
@@ -28,7 +32,7 @@ func TestChooseReply(t *testing.T) {
 	for _, c := range []struct {
 		issued  string
 		listing Listing
-		want    string // for the ready nodes a, b and c: All, Refresh or nothing
+		want    string // for the ready nodes a, b and c: see replyLetters
 	}{
 		{"", Listing{}, "A--"},
 		{"abc", Listing{ConnectEpoch: 1}, "A--"},
@@ -37,18 +41,17 @@ func TestChooseReply(t *testing.T) {
 		{"cab ab abc", Listing{}, "A--"},
 		{"bc abc", Listing{}, "AR-"},
 		{"abc bc", Listing{}, "AR-"},
-		{"bc", Listing{ClientIP: "warned"}, "AA-"},
-		{"bc", Listing{ClientIP: "refreshed", ConnectEpoch: 5}, "A--"},
-		{"bc", Listing{ClientIP: "refreshed", ConnectEpoch: 4}, "AR-"},
+		{"bc", Listing{ClientIP: "current", ConnectEpoch: 5}, "A--"},
+		{"bc", Listing{ClientIP: "current", ConnectEpoch: 4}, "AR-"},
 	} {
 		r := makeRoster("abc")
-		r.history.clients = map[string]clientState{"warned": clientWarned, "refreshed": clientRefreshed}
+		r.history.clients = map[string]clientState{"current": clientKnowsPrimary}
 		for list := range strings.FieldsSeq(c.issued) {
 			r.history = r.history.mergeWith(summarizeList(makeRoster(list)))
 		}
 		got := make([]byte, 0, len(r.Ready))
 		for _, r.Self = range r.Ready {
-			got = append(got, "-AR"[r.ChooseReply(c.listing)])
+			got = append(got, replyLetters[r.chooseReply(c.listing).reply])
 		}
 		if string(got) != c.want {
 			t.Errorf("%+v: %s", c, got)
@@ -56,15 +59,26 @@ func TestChooseReply(t *testing.T) {
 	}
 }
 
-func TestFullHistoryListsAllKeys(t *testing.T) {
+func TestFullHistoryListsEachKeyOnce(t *testing.T) {
 	many := listHistory{nodes: map[string]nodeHistory{}, clients: map[string]clientState{}}
 	for i := range maxHistoryEntries + 1 {
 		many.nodes[strconv.Itoa(i)], many.clients[strconv.Itoa(i)] = nodeHistory{}, clientWarned
 	}
 	r := makeRoster("ab")
-	r.Self, r.history = r.Ready[1], r.history.mergeWith(many)
-	if _, err := decodeStatus(1, status{history: &r.history}.encode()); err != nil || r.ChooseReply(Listing{}) != ListAll {
-		t.Error(r.ChooseReply(Listing{}), err)
+	r.history = r.history.mergeWith(many)
+	if _, err := decodeStatus(1, status{history: &r.history}.encode()); err != nil {
+		t.Error(err)
+	}
+	deputy := status{node: r.Ready[1], primary: r.Primary.ID, history: &listHistory{clients: map[string]clientState{"ip": clientHasDeputy}}}
+	for _, c := range []struct {
+		self  int
+		peers []status
+		want  ListingReply
+	}{{0, nil, ListAll}, {1, nil, ListNothing}, {0, []status{deputy}, ListNothing}} {
+		r.Self, r.peers = r.Ready[c.self], c.peers
+		if got := r.chooseReply(Listing{ClientIP: "ip"}).reply; got != c.want {
+			t.Errorf("%+v: the reply is %v", c, got)
+		}
 	}
 }
 
@@ -80,7 +94,7 @@ func TestListWithSpareNeedsNoRefresh(t *testing.T) {
 		history = history.mergeWith(summarizeList(r))
 		r.history = history
 		for _, r.Self = range r.Ready {
-			if got := r.ChooseReply(Listing{}); got == RequestRefresh || (got == ListAll) != (r.Self == r.Primary) {
+			if got := r.chooseReply(Listing{}).reply; got == RequestRefresh || (got == ListAll) != (r.Self == r.Primary) {
 				t.Errorf("%s: the reply of %s is %v", names, r.Self.Host, got)
 			}
 		}
@@ -100,27 +114,113 @@ func TestOnlyFirstListWaitsForMissingNodes(t *testing.T) {
 	})
 }
 
-func TestNodesShareListsAndRefreshes(t *testing.T) {
+// giveOutPartialLists records the lists that clients fetch during a rolling restart. No node is in all of them.
+func (w *testNetwork) giveOutPartialLists() {
+	for id := range kv.NodeID(3) {
+		seed := w.findTracker(id + 1)
+		seed.RecordList(&Roster{Slots: divideSlots([]status{{node: seed.Current().Self}})}, "seed")
+	}
+	time.Sleep(time.Second)
+}
+
+func (w *testNetwork) listAt(node rune, clientIP string) byte {
+	return replyLetters[w.findTracker(kv.NodeID(node-'0')).DecideListing(w.t.Context(), Listing{ClientIP: clientIP}, 2*time.Second)]
+}
+
+// listInTurn queries nodes one after the other, until one fails. It returns their replies.
+func (w *testNetwork) listInTurn(nodes, clientIP string) (replies string) {
+	for _, node := range nodes {
+		if replies += string(w.listAt(node, clientIP)); strings.ContainsAny(replies, "RST") {
+			break
+		}
+	}
+	return replies
+}
+
+func (w *testNetwork) listConcurrently(nodes, clientIP string) string {
+	replies := make([]byte, len(nodes))
+	var requests sync.WaitGroup
+	for i, node := range nodes {
+		requests.Go(func() { replies[i] = w.listAt(node, clientIP) })
+	}
+	requests.Wait()
+	return string(replies)
+}
+
+func (w *testNetwork) expectListings(nodes string, want ...string) {
+	w.t.Helper()
+	for _, want := range want {
+		if got := w.listInTurn(nodes, "ip"); got != want {
+			w.t.Errorf("the nodes %s replied %s, want %s", nodes, got, want)
+		}
+	}
+}
+
+// A client that never refreshes gets each key once, after at most two errors, whichever list it holds.
+func TestEveryListFindsEachKeyOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := startNetwork(t, clusterMode, clusterMode, clusterMode)
-		seed, other := w.findTracker(2), w.findTracker(3)
-		expectReply := func(want ListingReply) {
-			t.Helper()
-			seed.AwaitSettled(t.Context(), time.Second)
-			if got := other.AwaitSettled(t.Context(), time.Second).ChooseReply(Listing{ClientIP: "ip"}); got != want {
-				t.Errorf("reply %d, want %d", got, want)
+		w.giveOutPartialLists()
+		for nodes := range strings.FieldsSeq("1 2 3 12 21 13 31 23 32 123 132 213 231 312 321") {
+			for way, list := range map[string]func(string, string) string{"in turn": w.listInTurn, "concurrently": w.listConcurrently} {
+				allowedErrors := 2
+				if nodes[0] == '1' || (way == "concurrently" && strings.Contains(nodes, "1")) {
+					allowedErrors = 0
+				}
+				for round := range 4 {
+					got := list(nodes, nodes+way)
+					if isError := strings.ContainsAny(got, "RST"); (isError && round >= allowedErrors) || (!isError && strings.Count(got, "A") != 1) {
+						t.Errorf("round %d: the nodes %s, queried %s, replied %s", round, nodes, way, got)
+					}
+					w.findTracker(2).RecordList(w.findTracker(2).Current(), nodes+way) // by another process at that address
+				}
 			}
 		}
-		expectReply(ListNothing)
-		seed.RecordList(&Roster{Slots: divideSlots([]status{{node: other.Current().Self}})}, "ip")
-		seed.RecordList(seed.Current(), "ip")
-		expectReply(RequestRefresh)
-		other.RecordWarning("ip")
-		expectReply(ListAll)
-		seed.RecordList(seed.Current(), "ip")
-		expectReply(ListNothing)
+	})
+}
+
+func TestPrimaryFailsAllListingsThatMayHaveDeputysKeys(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := startNetwork(t, clusterMode, clusterMode, clusterMode)
+		w.giveOutPartialLists()
+		w.expectListings("23", "R", "A-")
+		if got := w.listConcurrently("11", "ip"); got != "SS" {
+			t.Errorf("two clients got %s", got)
+		}
+		w.expectListings("231", "--A")
+	})
+}
+
+func TestDeputyFollowsFailures(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := startNetwork(t, clusterMode, clusterMode, clusterMode)
+		w.giveOutPartialLists()
+		w.full.Store(kv.NodeID(3), true)
+		w.expectAfter(time.Second, "12/1")
+		w.expectListings("32", "R", "A-")
+		w.cutLinks.Store(kv.NodeID(2+3), true)
+		w.cutFromFirst(3)
+		w.expectAfter(5*time.Second, "12/1")
+		w.expectListings("2", "A")
+		w.cutLinks.Clear()
+		w.full.Clear()
+		w.expectAfter(5*time.Second, "123/1")
+		w.expectListings("32", "-A")
 		w.unwell.Store(kv.NodeID(1), true)
 		w.expectAfter(time.Second, "23/2")
-		expectReply(RequestRefresh)
+		w.expectListings("23", "A-")
+	})
+}
+
+// While a node runs release 0.6, a refresh must end its duplicates, and those of a deputy.
+func TestRefreshEndsDeputyInMixedCluster(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		wrap := func(n testNode) Cluster { return mixedNode{n, func() bool { return false }} }
+		w := startWrappedNetwork(t, wrap, clusterMode, clusterMode, clusterMode)
+		w.giveOutPartialLists()
+		w.expectListings("2", "R", "A")
+		w.findTracker(1).RecordList(w.findTracker(1).Current(), "ip")
+		w.findTracker(1).AwaitSettled(t.Context(), time.Second)
+		w.expectListings("21", "-A")
 	})
 }

@@ -47,6 +47,7 @@ type Roster struct {
 	// Isolated means that this node has lost contact with the majority. It is false while the node starts.
 	Isolated bool
 
+	peers     []status // of the reachable nodes that have this node's mode
 	history   listHistory
 	isForming bool          // no client has a list yet, and some node is not ready
 	replaced  chan struct{} // closed when a newer snapshot exists

@@ -88,7 +88,7 @@ func (t *Tracker) AwaitSettled(ctx context.Context, timeout time.Duration) *Rost
 }
 
 // AwaitFormed delays a cluster's first list of nodes while some nodes are not ready, at most for the timeout. A list without
-// them would be outdated immediately, and cause duplicates in listings.
+// them would be outdated immediately, and cause errors in listings.
 func (t *Tracker) AwaitFormed(ctx context.Context, timeout time.Duration) {
 	t.awaitRoster(ctx, timeout, func(r *Roster) bool { return !r.isForming })
 }
@@ -181,7 +181,7 @@ func (t *Tracker) recordStatus(p *peerState, s status) {
 		p.status = s
 	}
 	if s.history != nil {
-		added := *s.history
+		added := s.history.copyForPeer()
 		if s.primary != t.own.primary {
 			added.clients = nil
 		}
@@ -264,6 +264,9 @@ func (t *Tracker) publishRoster() {
 			r.Mismatched = append(r.Mismatched, p.status.node)
 		case p.status.rank != 0 && p.status.rank != p.droppedRank:
 			ready = append(ready, p.status)
+			fallthrough
+		default:
+			r.peers = append(r.peers, p.status)
 		}
 	}
 	slices.SortFunc(ready, func(a, b status) int { return cmp.Or(cmp.Compare(a.rank, b.rank), cmp.Compare(a.node.ID, b.node.ID)) })
