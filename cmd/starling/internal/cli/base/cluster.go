@@ -22,6 +22,8 @@ import (
 )
 
 // ClusterFlags are the flags that tell a command how to reach the cluster and authenticate.
+//
+//nolint:recvcheck // only parsing changes the flags, and commands pass them on by value
 type ClusterFlags struct {
 	Endpoint []NodeURL `group:"connection" env:"STARLING_ENDPOINT" placeholder:"URL" help:"Client addresses of nodes, as host:port."`
 
