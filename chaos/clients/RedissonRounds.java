@@ -3,6 +3,7 @@ import java.util.Arrays;
 import java.util.List;
 import java.util.Scanner;
 import java.util.concurrent.Callable;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executors;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
@@ -102,8 +103,16 @@ public class RedissonRounds {
             var threads = Executors.newCachedThreadPool();
             var results = threads.invokeAll(increments);
             threads.shutdown();
+            List<String> errors = new ArrayList<>(); // one thread's error must not hide another's
             for (var result : results) {
-                result.get();
+                try {
+                    result.get();
+                } catch (ExecutionException e) {
+                    errors.add(e.getCause().toString());
+                }
+            }
+            if (!errors.isEmpty()) {
+                throw new Exception(String.join("; ", errors));
             }
             if (Arrays.stream(counts).anyMatch(count -> count != clients.size())) {
                 throw new AssertionError("the counters are " + Arrays.toString(counts));
@@ -112,7 +121,10 @@ public class RedissonRounds {
 
         private static Void increment(RLock lock, int[] counts, int i) throws Exception {
             if (!lock.tryLock(5, 10, TimeUnit.SECONDS)) {
-                throw new TimeoutException(lock.getName() + " is still held");
+                // The lock may well be free: tryLock also returns false if it cannot subscribe to the lock's channel. That is its only
+                // symptom if the client has shut down the slot's connections, because the lock's scripts then go to another node.
+                // A plain command such as PTTL does not, and throws "RedisClient is shutdown".
+                throw new TimeoutException("cannot acquire " + lock.getName() + ", whose PTTL is " + lock.remainTimeToLive());
             }
             int before = counts[i];
             Thread.sleep(50);
