@@ -29,6 +29,9 @@ ignore Retry-After. A connection that waits for a response cannot send, so the
 requests scheduled meanwhile are dropped and counted. OFFERED is the scheduled
 rate, and SENT is the rate that reached the cluster.
 
+At the end, the peak is measured again. The goodput is compared with the mean of
+both peaks, because the speed of a store and of a machine drifts during a run.
+
 When the overload ends, the nodes serve the requests that still wait, instead of
 rejecting them. These count neither as goodput nor towards the p99. Their number
 and their latency are reported separately.
@@ -61,6 +64,7 @@ type OverloadReport struct {
 	Normal    bench.Phase `json:"normal"`
 	Overload  bench.Phase `json:"overload"`
 	Aftermath bench.Phase `json:"aftermath"`
+	PeakAfter bench.Phase `json:"peak_after"`
 
 	Offered   float64  `json:"offered_per_second"`
 	Sent      float64  `json:"sent_per_second"`
@@ -89,6 +93,7 @@ func (c *Overload) Measure(ctx context.Context, p *Program) (Outcome, error) {
 				half(cfg)
 				cfg.WarmUp, cfg.Duration, cfg.Log = 0, c.Aftermath, &aftermath
 			}),
+			t.phaseStep(&r.PeakAfter, "peak after", nil),
 		}
 		return steps, func() Table {
 			return t.buildTable(r.Machine, func(t *Table) { c.checkGoals(r, aftermath.Samples(), t) })
@@ -119,7 +124,7 @@ func (c *Overload) checkGoals(r *OverloadReport, aftermath bench.Samples, t *Tab
 	o := r.Overload
 	r.Offered = o.Rate
 	r.Sent = o.Throughput + float64(o.Counts.Failed()+o.AfterEnd.Requests)/o.Seconds
-	r.Goodput = bench.Ratio(o.Throughput, r.Peak.Throughput)
+	r.Goodput = bench.Ratio(o.Throughput, (r.Peak.Throughput+r.PeakAfter.Throughput)/2)
 	r.OverPeak = bench.Ratio(o.Latency.P99, r.Peak.Latency.P99)
 	r.OverHalf = bench.Ratio(o.Latency.P99, r.Normal.Latency.P99)
 	r.Recovered = r.findRecovery(aftermath)
