@@ -86,8 +86,8 @@ var metricSections = []struct{ title, prefixes, notes string }{
 	{
 		"Request coordination", "coordinator_ session_",
 		"The coordinator is the node that sends a request to the replicas of its key and waits for a quorum. A\n" +
-			"[home](../buckets.md#linearizable-buckets-homes) is the replica that orders the writes to a linearizable key. The number of home terms\n" +
-			"should not keep growing while all nodes are up.",
+			"[home](../buckets.md#linearizable-buckets-homes) is the replica that orders the writes to a linearizable key. The number of\n" +
+			"home terms should not keep growing while all nodes are up.",
 	},
 	{"Trace export", "traces_", "These stay at 0 unless the node [exports traces](../monitoring.md#export-to-opentelemetry)."},
 	{"Background jobs and the log", "background_ log_", "See [Process supervision and logs](../operating.md#process-supervision-and-logs)."},
