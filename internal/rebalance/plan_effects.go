@@ -28,10 +28,10 @@ type Share struct {
 }
 
 // A node spends time on each record that it copies, and on each of its bytes on disk. These rates per second are for an idle node
-// with two cores, whose data fits into memory. See "Rebuild time" in docs/sizing.md.
+// with two cores and more data than memory, which is when an estimate matters. See "Rebuild time" in docs/sizing.md.
 const (
 	copyRecordRate = 50_000
-	copyByteRate   = 40e6
+	copyByteRate   = 12e6
 )
 
 // estimateReplicaSeconds returns how long a node takes to copy an average partition replica of the given size in bytes.
