@@ -25,6 +25,13 @@ func trackingBugs() []plantedBug {
 			new:  "case deputy != nil:",
 		},
 		{
+			name: "a node relies on a failed primary to list the keys", breaks: "a listing finds all keys, or fails",
+			pkg: "./node/resp/roster", test: "TestListingWaitsForSuccessorOfFailedPrimary",
+			file: "node/resp/roster/listing.go",
+			old:  "if reply != ListNothing || lister == r.Self.ID {",
+			new:  "if true {",
+		},
+		{
 			name: "the primary repeats its deputy's keys", breaks: "a client with an outdated list finds each key once",
 			pkg: "./node/resp/roster", test: "TestEveryListFindsEachKeyOnce",
 			file: "node/resp/roster/listing.go",

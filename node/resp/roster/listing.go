@@ -3,6 +3,8 @@ package roster
 import (
 	"context"
 	"time"
+
+	"github.com/starling-kv/starling/kv"
 )
 
 // A cluster client sends SCAN, KEYS or DBSIZE to all nodes in its list, and adds up the replies. The primary returns all keys,
@@ -46,13 +48,35 @@ const (
 )
 
 // DecideListing returns this node's reply to a listing. The timeout limits each wait for the other nodes.
+//
+// The node returns nothing only after the node that lists the keys has shown that it still runs. If that one has just failed,
+// redis-py would keep the empty replies, and never query its successor again.
 func (t *Tracker) DecideListing(ctx context.Context, l Listing, timeout time.Duration) ListingReply {
+	findLister := func(r *Roster) kv.NodeID { return r.Slots.FindOwner(l.Slot).ID }
+	for range 2 { // with the present lister, and with its successor
+		reply, r := t.decideByRoster(ctx, l, timeout)
+		lister := findLister(r)
+		if reply != ListNothing || lister == r.Self.ID {
+			return reply
+		}
+		isReplaced := func(r *Roster) bool { return findLister(r) != lister }
+		if t.refreshPeer(ctx, lister) && !isReplaced(t.AwaitSettled(ctx, timeout)) {
+			return ListNothing
+		}
+		if !isReplaced(t.awaitRoster(ctx, timeout, isReplaced)) {
+			break
+		}
+	}
+	return RequestRetry
+}
+
+// decideByRoster returns the reply that follows from the roster, and that roster.
+func (t *Tracker) decideByRoster(ctx context.Context, l Listing, timeout time.Duration) (ListingReply, *Roster) {
 	// The primary does not wait before it looks for a deputy. If two clients had the deputy's keys, the second one would
 	// otherwise wait until the first had ended the deputy's role, and then receive the keys again.
 	if r := t.Current(); r.Primary.ID == r.Self.ID && r.mayLackPrimary(l) {
 		if reply := t.recordListing(l); reply == RequestRestart {
-			t.AwaitSettled(ctx, timeout)
-			return reply
+			return reply, t.AwaitSettled(ctx, timeout)
 		}
 	}
 	isUnclaimed := func(r *Roster) bool { return r.Primary.ID != r.Self.ID && r.chooseReply(l).record }
@@ -62,13 +86,13 @@ func (t *Tracker) DecideListing(ctx context.Context, l Listing, timeout time.Dur
 		reply := t.recordListing(l)
 		// A deputy returns keys only after the other nodes know of it, and it has learned whether one of them came first.
 		if r = t.AwaitSettled(ctx, timeout); reply == RequestRefresh {
-			return reply
+			return reply, r
 		}
 	}
 	if !r.Settled {
-		return RequestRetry
+		return RequestRetry, r
 	}
-	return r.chooseReply(l).reply
+	return r.chooseReply(l).reply, r
 }
 
 // recordListing announces what a listing shows about its client, and returns the preliminary reply.

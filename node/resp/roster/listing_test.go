@@ -1,6 +1,8 @@
 package roster
 
 import (
+	"context"
+	"errors"
 	"strconv"
 	"strings"
 	"sync"
@@ -210,6 +212,29 @@ func TestDeputyFollowsFailures(t *testing.T) {
 		w.expectAfter(time.Second, "23/2")
 		w.expectListings("23", "A-")
 	})
+}
+
+// The other nodes take seconds to notice a failure of the primary, and must not reply with no keys in the meantime.
+func TestListingWaitsForSuccessorOfFailedPrimary(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := startNetwork(t, clusterMode, clusterMode, clusterMode)
+		time.Sleep(time.Second)
+		w.expectListings("123", "A--")
+		w.cutFromFirst(2, 3)
+		if got := w.listConcurrently("23", "ip"); got != "A-" {
+			t.Errorf("the remaining nodes replied %s", got)
+		}
+	})
+}
+
+func TestStoppedTrackerReportsNoStatus(t *testing.T) {
+	tracker := NewTracker(Node{ID: 1}, 1)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	tracker.Run(ctx, testNode{}, nil)
+	if _, err := tracker.Serve(2, status{}.encode()); !errors.Is(err, errStopping) {
+		t.Errorf("the error is %v", err)
+	}
 }
 
 // While a node runs release 0.6, a refresh must end its duplicates, and those of a deputy.

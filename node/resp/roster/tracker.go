@@ -3,6 +3,7 @@ package roster
 import (
 	"cmp"
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"sync"
@@ -46,6 +47,8 @@ type Tracker struct {
 	current atomic.Pointer[Roster]
 
 	mu          sync.Mutex
+	cluster     Cluster // nil until Run begins
+	hasStopped  bool    // Run has ended, so the status is no longer kept current
 	own         status
 	history     listHistory
 	table       slotTable
@@ -108,7 +111,9 @@ func (t *Tracker) awaitRoster(ctx context.Context, timeout time.Duration, isDone
 	}
 }
 
-// Serve records another node's status, and returns this node's. It does not block, and also works without [Tracker.Run].
+var errStopping = errors.New("this node is stopping")
+
+// Serve records another node's status, and returns this node's. It does not block, and also works before [Tracker.Run].
 func (t *Tracker) Serve(from kv.NodeID, request []byte) ([]byte, error) {
 	s, err := decodeStatus(from, request)
 	if err != nil {
@@ -116,6 +121,9 @@ func (t *Tracker) Serve(from kv.NodeID, request []byte) ([]byte, error) {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if t.hasStopped {
+		return nil, errStopping
+	}
 	p := t.peers[from]
 	if p == nil {
 		return t.statusFor(new(peerState)).encode(), nil
@@ -128,6 +136,14 @@ func (t *Tracker) Serve(from kv.NodeID, request []byte) ([]byte, error) {
 func (t *Tracker) Run(ctx context.Context, c Cluster, observe func(*Roster)) {
 	var calls sync.WaitGroup
 	defer calls.Wait()
+	t.mu.Lock()
+	t.cluster, t.hasStopped = c, false
+	t.mu.Unlock()
+	defer func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.hasStopped = true
+	}()
 	for ; ctx.Err() == nil; _ = deadline.Sleep(ctx, tickInterval) {
 		peers, isHealthy, isFull := c.ListPeers(), c.IsHealthy(), c.IsFull()
 		t.mu.Lock()
@@ -150,7 +166,21 @@ func (t *Tracker) Run(ctx context.Context, c Cluster, observe func(*Roster)) {
 	}
 }
 
-func (t *Tracker) exchangeWith(ctx context.Context, c Cluster, peer Peer, own status) {
+// refreshPeer exchanges statuses with another node immediately, and reports whether it has replied.
+func (t *Tracker) refreshPeer(ctx context.Context, id kv.NodeID) bool {
+	t.mu.Lock()
+	p := t.peers[id]
+	if p == nil {
+		t.mu.Unlock()
+		return false
+	}
+	c, peer, own := t.cluster, p.Peer, t.statusFor(p)
+	t.mu.Unlock()
+	return t.exchangeWith(ctx, c, peer, own)
+}
+
+// exchangeWith sends this node's status to a peer, records the reply, and reports whether there was one.
+func (t *Tracker) exchangeWith(ctx context.Context, c Cluster, peer Peer, own status) bool {
 	ctx, cancel := context.WithTimeout(ctx, deadline.AddDistance(MaxSilence, peer.RoundTrip))
 	defer cancel()
 	var s status
@@ -162,10 +192,11 @@ func (t *Tracker) exchangeWith(ctx context.Context, c Cluster, peer Peer, own st
 	defer t.mu.Unlock()
 	if p := t.peers[peer.ID]; p != nil {
 		if p.isCalled = false; err == nil {
-			p.acked = own.version
+			p.acked = max(p.acked, own.version)
 			t.recordStatus(p, s)
 		}
 	}
+	return err == nil
 }
 
 // The remaining methods require t.mu.
