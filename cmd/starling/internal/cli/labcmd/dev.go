@@ -295,7 +295,7 @@ func (p *devPrinter) printInstructions() {
 	if p.linker != nil {
 		p.printLinkInstructions()
 	} else {
-		base.Printf(p.out, "ready: Ctrl-C %s\nin another terminal: %s put carts/ann milk%s\n", end, p.command, p.endpointFlag())
+		base.Printf(p.out, "ready: Ctrl-C %s\nin another terminal: %s put notes/first hello%s\n", end, p.command, p.endpointFlag())
 		base.Printf(p.out, "for commands that need the cluster secret: export STARLING_SECRET_FILE=%s\n", p.quoteSecretPath(""))
 		first := devcluster.Plan{PortBase: p.portBase}.Node(1)
 		base.Printf(p.out, "in a browser: the console is at http://%s/, and at every other admin address\n", first.Admin)

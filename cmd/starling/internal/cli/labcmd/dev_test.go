@@ -34,7 +34,7 @@ func TestDevPrinter(t *testing.T) {
 	const want = `n1   pid 4711     http://127.0.0.1:9701  admin http://127.0.0.1:9801  redis 127.0.0.1:10101  log /tmp/dev/n1/log
 n2   pid 4712     http://127.0.0.1:9702  admin http://127.0.0.1:9802  redis 127.0.0.1:10102  log /tmp/dev/n2/log
 ready: Ctrl-C stops the cluster and deletes its data, which --dir would keep
-in another terminal: ./starling put carts/ann milk --endpoint http://127.0.0.1:9701
+in another terminal: ./starling put notes/first hello --endpoint http://127.0.0.1:9701
 for commands that need the cluster secret: export STARLING_SECRET_FILE=/tmp/dev/secret
 in a browser: the console is at http://127.0.0.1:9801/, and at every other admin address
 n1   pid 4711     exited: signal: killed; to restart it: starling dev restart n1 --port-base 9700
