@@ -70,7 +70,8 @@ func (l *redisWorkload) checkBackup(ctx context.Context) time.Duration {
 		return 0
 	case strings.Contains(warnings, inconsistentWarning):
 		l.backups.warned++
-		l.t.logf("%6.1fs    the backup from %.1fs warns of inconsistency", span.End.Seconds(), span.Start.Seconds())
+		l.t.logf("%6.1fs    the backup from %.1fs is not checked, because it reports that a fault prevented a consistent snapshot",
+			span.End.Seconds(), span.Start.Seconds())
 		return 0
 	}
 	if err := l.readRestored(ctx, span); err != nil {
