@@ -108,7 +108,7 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 		"Only after data has been deleted, or the quota raised.",
 	},
 	"disk_full": {
-		possibly, "There is no disk space for writes. [Deletes still succeed](../sizing.md#sizing).", "Only after space has been freed.",
+		possibly, "There is no disk space for writes. [Deletes still succeed](../sizing.md#disk).", "Only after space has been freed.",
 	},
 }
 
