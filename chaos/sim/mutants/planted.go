@@ -63,6 +63,7 @@ func bugs() []plantedBug {
 		hedgingBugs(),
 		earlyIDBugs(),
 		spaceBugs(), quotaBugs(), linkSetupBugs(),
+		slotBugs(),
 		trackingBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(), scheduleBugs(),

@@ -1,7 +1,7 @@
 package main
 
-// trackingBugs lists bugs in the invalidation of client-side caches, and in the slots on which those of cluster clients rely.
-func trackingBugs() []plantedBug {
+// slotBugs lists bugs in the slots and listings that cluster clients see. Their caches rely on the slots.
+func slotBugs() []plantedBug {
 	return []plantedBug{
 		{
 			name: "a Redis cluster has no spare", breaks: "a restart looks like a failover",
@@ -38,6 +38,12 @@ func trackingBugs() []plantedBug {
 			old:  "choice.reply = RequestRestart",
 			new:  "choice.reply = ListAll",
 		},
+	}
+}
+
+// trackingBugs lists bugs in the invalidation of client-side caches.
+func trackingBugs() []plantedBug {
+	return []plantedBug{
 		{
 			name: "an invalidation overtakes a reply", breaks: "a cached value is invalidated after its key changes",
 			pkg: "./node/resp/tracking", test: "TestInvalidationFollowsTheReply",
