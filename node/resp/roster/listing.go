@@ -19,9 +19,9 @@ import (
 //  4. If the address queries the primary after all, that request fails, because the client may already have all keys from the
 //     deputy. From then on, rule 1 applies.
 //
-// So only one node at a time returns keys to an address. A client still finds none if its list lacks that node, and another client
-// at its address does query it. No rule can serve both: after a rolling restart, clients may hold the lists ab, ac and bc, no one
-// of these nodes is in all three, and their requests look the same.
+// So only one node at a time returns keys to an observed address. A client still finds none if its list lacks that node, and another
+// client at its address does query it. No rule can serve both: after a rolling restart, clients may hold the lists ab, ac and bc, no
+// one of these nodes is in all three, and their requests look the same.
 
 // primaryWait is how long a node waits to learn that a client also queries the primary. It spares an error to the clients that
 // query all nodes concurrently.
@@ -142,11 +142,9 @@ func (r *Roster) mayLackPrimary(l Listing) bool {
 
 func (r *Roster) chooseAsPrimary(l Listing) listingChoice {
 	choice := listingChoice{reply: ListAll, record: r.history.clients[l.ClientIP] != clientKnowsPrimary, state: clientKnowsPrimary}
-	if r.findDeputy(l.ClientIP) != nil {
+	// Without room in the history, the deputy's role cannot be ended, and the client would fail forever.
+	if r.findDeputy(l.ClientIP) != nil && r.history.hasRoomFor(l.ClientIP) {
 		choice.reply = RequestRestart
-		if !r.history.hasRoomFor(l.ClientIP) { // the deputy cannot be told to stop
-			choice.reply = ListNothing
-		}
 	}
 	return choice
 }
@@ -156,8 +154,10 @@ func (r *Roster) chooseAsFormerPrimary(l Listing) listingChoice {
 	switch deputy := r.findDeputy(l.ClientIP); {
 	case state == clientKnowsPrimary && l.ConnectEpoch != 0 && l.ConnectEpoch < r.PrimaryEpoch:
 		return listingChoice{reply: RequestRefresh} // this client is older than the primary, so another may have queried that node
-	case state == clientKnowsPrimary, !r.history.hasRoomFor(l.ClientIP):
+	case state == clientKnowsPrimary:
 		return listingChoice{reply: ListNothing}
+	case !r.history.hasRoomFor(l.ClientIP): // the address cannot be observed, and duplicates do less harm than missing keys
+		return listingChoice{reply: ListAll}
 	case !isKnown:
 		return listingChoice{reply: RequestRefresh, record: true, state: clientWarned}
 	case deputy == nil:
