@@ -72,8 +72,9 @@ func testOnNode(m *testing.M) (code int, err error) {
 		return 1, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	// The results must not depend on the speed of the machine. Package lua tests the time limit, in virtual time.
-	lua.DefaultLimits.Time = time.Minute
+	// The results must not depend on the speed of the machine, so an endless script has to reach the instruction limit long before
+	// its request times out, even under the race detector. Package lua tests the default limits.
+	lua.DefaultLimits.Time, lua.DefaultLimits.Instructions = time.Minute, 200_000
 	n, err := node.Start(context.Background(), nodeConfig(dir), zap.NewNop())
 	if err != nil {
 		return 1, err

@@ -23,7 +23,7 @@ func TestScripts(t *testing.T) {
 			{"GET s:a", `"7"`},
 			{
 				`EVAL "redis.call('set', KEYS[1], 'x') while true do end" 1 s:a`,
-				"ERR the script was stopped because it exceeded the limit of ", // the error may name the instruction limit or the time limit
+				"ERR the script was stopped because it exceeded the limit of 200000 instructions",
 			},
 			{"GET s:a", `"7"`},
 			{`EVAL "return redis.call('hget', KEYS[1], 'f')" 1 s:a`, "WRONGTYPE Operation against a key"},
