@@ -46,7 +46,7 @@ func TestListingFailsIfClientMayNotKnowPrimary(t *testing.T) {
 		}
 		for healthy := range nodes {
 			before = nodes[0].tracker.Current()
-			nodes[0].tracker.RecordList(before, "")
+			nodes[0].tracker.RecordList(before, "another address")
 			nodes[healthy].isHealthy.Store(true)
 			nodes[1-healthy].isHealthy.Store(false)
 			time.Sleep(5 * time.Second)

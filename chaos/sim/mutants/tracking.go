@@ -38,6 +38,13 @@ func slotBugs() []plantedBug {
 			old:  "choice.reply = RequestRestart",
 			new:  "choice.reply = ListAll",
 		},
+		{
+			name: "any client of the primary ends the deputy's role", breaks: "a list without the primary finds all keys",
+			pkg: "./node/resp/roster", test: "TestLateClientFindsKeysBesideAnEarlierOne",
+			file: "node/resp/roster/listing.go",
+			old:  "if r.mayHaveStuckClient(l.ClientIP) {",
+			new:  "if false {",
+		},
 	}
 }
 

@@ -1,6 +1,7 @@
 package roster
 
 import (
+	"cmp"
 	"encoding/binary"
 	"maps"
 	"net"
@@ -8,6 +9,7 @@ import (
 	"strconv"
 
 	"github.com/starling-kv/starling/internal/base/wire"
+	"github.com/starling-kv/starling/kv"
 )
 
 // maxHistoryEntries limits the nodes and the clients of a [listHistory], which is part of every status message.
@@ -18,6 +20,17 @@ const maxHistoryEntries = 512
 type listHistory struct {
 	nodes   map[string]nodeHistory // by Redis address, which is all that a client uses
 	clients map[string]clientState // by IP address; cleared when the primary changes
+	gaps    map[string]listGaps    // by IP address; only for those that have received a list without some node
+}
+
+// listGaps names the nodes that the clients at an address may not know, because one of their lists lacked them.
+type listGaps struct {
+	version uint64
+	nodes   []kv.NodeID // sorted
+}
+
+func (g listGaps) compare(other listGaps) int {
+	return cmp.Or(cmp.Compare(g.version, other.version), slices.Compare(g.nodes, other.nodes))
 }
 
 type nodeHistory struct {
@@ -72,7 +85,24 @@ func (h listHistory) mergeWith(other listHistory) listHistory {
 			merged.clients[address] = max(merged.clients[address], state)
 		}
 	}
+	merged.gaps = mergeGaps(h.gaps, other.gaps)
 	return merged
+}
+
+func mergeGaps(a, b map[string]listGaps) map[string]listGaps {
+	merged := make(map[string]listGaps, len(a))
+	maps.Copy(merged, a)
+	for address, g := range b {
+		if old, ok := a[address]; g.compare(old) > 0 && (ok || len(merged) < maxHistoryEntries) {
+			merged[address] = g
+		}
+	}
+	return merged
+}
+
+func (h listHistory) equals(other listHistory) bool {
+	isSame := func(a, b listGaps) bool { return a.compare(b) == 0 }
+	return maps.Equal(h.nodes, other.nodes) && maps.Equal(h.clients, other.clients) && maps.EqualFunc(h.gaps, other.gaps, isSame)
 }
 
 // copyForPeer returns the part of a node's history that its peers adopt, so that they do not become deputies too.
@@ -130,6 +160,30 @@ func readHistory(rd *wire.Reader) *listHistory {
 	return h
 }
 
+// appendGaps encodes the part of the history that release 0.6 does not know.
+func (h listHistory) appendGaps(b []byte) []byte {
+	b = binary.AppendUvarint(b, uint64(len(h.gaps)))
+	for address, g := range h.gaps {
+		b = binary.AppendUvarint(binary.AppendUvarint(wire.AppendString(b, address), g.version), uint64(len(g.nodes)))
+		for _, id := range g.nodes {
+			b = binary.AppendUvarint(b, uint64(id))
+		}
+	}
+	return b
+}
+
+func readGaps(rd *wire.Reader) map[string]listGaps {
+	gaps := map[string]listGaps{}
+	for range rd.Count(1, maxHistoryEntries) {
+		address, g := rd.String(maxText), listGaps{version: rd.Uvarint()}
+		for range rd.Count(1, SlotCount) {
+			g.nodes = append(g.nodes, kv.NodeID(rd.Uvarint()))
+		}
+		gaps[address] = g
+	}
+	return gaps
+}
+
 // RecordList notes that a client receives r's list of nodes. The other nodes know this once the roster is settled.
 func (t *Tracker) RecordList(r *Roster, clientIP string) {
 	added := summarizeList(r)
@@ -139,12 +193,34 @@ func (t *Tracker) RecordList(r *Roster, clientIP string) {
 	if _, isKnown := t.history.clients[clientIP]; isKnown && t.hasOldPeer() && r.Primary.ID == t.own.primary {
 		added.clients = map[string]clientState{clientIP: clientKnowsPrimary}
 	}
+	old := t.history.gaps[clientIP]
+	if nodes := t.findGaps(r, clientIP); !slices.Equal(nodes, old.nodes) {
+		added.gaps = map[string]listGaps{clientIP: {version: old.version + 1, nodes: nodes}}
+	}
 	t.announceHistory(added)
+}
+
+// findGaps returns the nodes that an address may not know once it has received r's list. It requires t.mu.
+func (t *Tracker) findGaps(r *Roster, clientIP string) (nodes []kv.NodeID) {
+	_, wasWarned := t.history.clients[clientIP]
+	for _, id := range t.history.gaps[clientIP].nodes {
+		if isMember := t.peers[id] != nil || id == r.Self.ID; isMember && (id != r.Primary.ID || !wasWarned) {
+			nodes = append(nodes, id)
+		}
+	}
+	for id, p := range t.peers {
+		mayHaveSlots := !p.hasReplied || p.status.node.Mode == clusterMode
+		if mayHaveSlots && !slices.ContainsFunc(r.Ready, func(n Node) bool { return n.ID == id }) {
+			nodes = append(nodes, id)
+		}
+	}
+	slices.Sort(nodes)
+	return slices.Compact(nodes)
 }
 
 // announceHistory requires t.mu.
 func (t *Tracker) announceHistory(added listHistory) {
-	if h := t.history.mergeWith(added); !maps.Equal(h.nodes, t.history.nodes) || !maps.Equal(h.clients, t.history.clients) {
+	if h := t.history.mergeWith(added); !h.equals(t.history) {
 		t.history = h
 		t.own.version++
 		t.publishRoster()

@@ -2,6 +2,7 @@ package roster
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
@@ -18,10 +19,13 @@ import (
 //  3. If the address still does not query the primary, one node becomes its deputy, and returns all keys.
 //  4. If the address queries the primary after all, that request fails, because the client may already have all keys from the
 //     deputy. From then on, rule 1 applies.
+//  5. If the address may have a client that never refreshes and lacks the primary, a query to the primary may come from another
+//     client. It counts for rules 1 and 4 only after the address has followed the error of rule 2. Until then, that other client
+//     gets duplicates, which do less harm than missing keys.
 //
-// So only one node at a time returns keys to an observed address. A client still finds none if its list lacks that node, and another
-// client at its address does query it. No rule can serve both: after a rolling restart, clients may hold the lists ab, ac and bc, no
-// one of these nodes is in all three, and their requests look the same.
+// A client still finds no keys if its list lacks the primary, and another client at its address refreshes its list and queries
+// that node. No rule can serve both: after a rolling restart, clients may hold the lists ab, ac and bc, no one of these nodes is in
+// all three, and their requests look the same.
 
 // primaryWait is how long a node waits to learn that a client also queries the primary. It spares an error to the clients that
 // query all nodes concurrently.
@@ -140,7 +144,17 @@ func (r *Roster) mayLackPrimary(l Listing) bool {
 	return !l.HasSlot && len(r.history.nodes) > 0 && !r.history.nodes[r.Primary.formatAddress()].isInAll
 }
 
+// mayHaveStuckClient reports whether an address has received a list without the primary, and shows no sign of having replaced it.
+// A client that refreshes at each failure has received a list without each node, because all of them have restarted since.
+func (r *Roster) mayHaveStuckClient(clientIP string) bool {
+	gaps := r.history.gaps[clientIP].nodes
+	return slices.Contains(gaps, r.Primary.ID) && slices.ContainsFunc(r.Ready, func(n Node) bool { return !slices.Contains(gaps, n.ID) })
+}
+
 func (r *Roster) chooseAsPrimary(l Listing) listingChoice {
+	if r.mayHaveStuckClient(l.ClientIP) {
+		return listingChoice{reply: ListAll}
+	}
 	choice := listingChoice{reply: ListAll, record: r.history.clients[l.ClientIP] != clientKnowsPrimary, state: clientKnowsPrimary}
 	// Without room in the history, the deputy's role cannot be ended, and the client would fail forever.
 	if r.findDeputy(l.ClientIP) != nil && r.history.hasRoomFor(l.ClientIP) {

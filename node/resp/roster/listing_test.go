@@ -3,6 +3,7 @@ package roster
 import (
 	"context"
 	"errors"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -62,13 +63,14 @@ func TestChooseReply(t *testing.T) {
 }
 
 func TestFullHistoryMissesNoKeys(t *testing.T) {
-	many := listHistory{nodes: map[string]nodeHistory{}, clients: map[string]clientState{}}
+	many := listHistory{nodes: map[string]nodeHistory{}, clients: map[string]clientState{}, gaps: map[string]listGaps{}}
 	for i := range maxHistoryEntries + 1 {
-		many.nodes[strconv.Itoa(i)], many.clients[strconv.Itoa(i)] = nodeHistory{}, clientWarned
+		key := strconv.Itoa(i)
+		many.nodes[key], many.clients[key], many.gaps[key] = nodeHistory{}, clientWarned, listGaps{version: 1}
 	}
 	r := makeRoster("ab")
 	r.history = r.history.mergeWith(many)
-	if _, err := decodeStatus(1, status{history: &r.history}.encode()); err != nil {
+	if _, err := decodeStatus(1, status{history: &r.history, table: &slotTable{}}.encode()); err != nil {
 		t.Error(err)
 	}
 	deputy := status{node: r.Ready[1], primary: r.Primary.ID, history: &listHistory{clients: map[string]clientState{"ip": clientHasDeputy}}}
@@ -177,6 +179,50 @@ func TestEveryListFindsEachKeyOnce(t *testing.T) {
 				}
 			}
 		}
+	})
+}
+
+func (w *testNetwork) fetchList(from kv.NodeID) {
+	seed := w.findTracker(from)
+	seed.RecordList(seed.Current(), "ip")
+	seed.AwaitSettled(w.t.Context(), time.Second)
+}
+
+// restartInTurn takes each node out of the list for a while. The address "ip" fetches a list before and after that, and while one
+// of the nodes in fetchWithout is down.
+func (w *testNetwork) restartInTurn(fetchWithout ...kv.NodeID) {
+	w.fetchList(1)
+	for id := kv.NodeID(1); id <= 3; id++ {
+		w.unwell.Store(id, true)
+		if time.Sleep(time.Second); slices.Contains(fetchWithout, id) {
+			w.fetchList(id%3 + 1)
+		}
+		w.unwell.Clear()
+		time.Sleep(time.Second)
+	}
+	w.expectAfter(time.Second, "123/1")
+	w.fetchList(1)
+}
+
+// Two clients share an address. One of them started while the future primary was down, and never refreshes.
+func TestLateClientFindsKeysBesideAnEarlierOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := startNetwork(t, clusterMode, clusterMode, clusterMode)
+		w.restartInTurn(1)
+		w.expectListings("1", "A")
+		w.expectListings("23", "R", "A-")
+		w.expectListings("123", "AA-")
+		w.expectListings("23", "A-")
+		w.fetchList(2)
+		w.expectListings("123", "S", "A--")
+	})
+}
+
+func TestClientThatRefreshesAtEachFailureGetsNoError(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := startNetwork(t, clusterMode, clusterMode, clusterMode)
+		w.restartInTurn(1, 2, 3)
+		w.expectListings("123", "A--", "A--")
 	})
 }
 

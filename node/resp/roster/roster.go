@@ -13,6 +13,7 @@
 package roster
 
 import (
+	"cmp"
 	"encoding/binary"
 
 	"github.com/starling-kv/starling/internal/base/wire"
@@ -83,7 +84,7 @@ func (s status) encode() []byte {
 		b = s.history.appendTo(b)
 	}
 	if s.table != nil {
-		b = s.table.appendTo(b)
+		b = s.history.appendGaps(s.table.appendTo(b))
 	}
 	return b
 }
@@ -102,9 +103,11 @@ func decodeStatus(from kv.NodeID, b []byte) (status, error) {
 	if rd.Len() > 0 {
 		s.history = readHistory(rd)
 	}
-	err := rd.Err()
-	if err == nil && rd.Len() > 0 {
-		s.table, err = readSlotTable(rd)
+	if rd.Err() != nil || rd.Len() == 0 {
+		return s, rd.Err()
 	}
-	return s, err
+	var err error
+	s.table, err = readSlotTable(rd)
+	s.history.gaps = readGaps(rd)
+	return s, cmp.Or(err, rd.Err())
 }
