@@ -46,12 +46,14 @@ func TestListingFailsIfClientMayNotKnowPrimary(t *testing.T) {
 		}
 		for healthy := range nodes {
 			before = nodes[0].tracker.Current()
-			nodes[0].tracker.RecordList(before, "another address")
+			nodes[0].tracker.RecordList(before, "")
 			nodes[healthy].isHealthy.Store(true)
 			nodes[1-healthy].isHealthy.Store(false)
 			time.Sleep(5 * time.Second)
 		}
-		nodes[1].tracker.DecideListing(t.Context(), roster.Listing{}, time.Second) // the roster can change only in virtual time
+		// Another client at the same address is asked to refresh, and does. The roster can change only in virtual time.
+		nodes[0].tracker.DecideListing(t.Context(), roster.Listing{}, time.Second)
+		nodes[0].tracker.RecordList(nodes[0].tracker.Current(), "")
 		time.Sleep(time.Second)
 	})
 	s.Mode, s.Roster = ClusterMode, nodes[0].tracker

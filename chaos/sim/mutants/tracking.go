@@ -45,6 +45,13 @@ func slotBugs() []plantedBug {
 			old:  "if r.mayHaveStuckClient(l.ClientIP) {",
 			new:  "if false {",
 		},
+		{
+			name: "unrecorded lists count as complete", breaks: "a list without the primary finds all keys",
+			pkg: "./node/resp/roster", test: "TestLateClientFindsKeysBesideAnEarlierOne",
+			file: "node/resp/roster/history.go",
+			old:  "n.hasKnownGaps = n.isInAll\n",
+			new:  "n.hasKnownGaps = true\n",
+		},
 	}
 }
 

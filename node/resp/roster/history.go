@@ -1,7 +1,6 @@
 package roster
 
 import (
-	"cmp"
 	"encoding/binary"
 	"maps"
 	"net"
@@ -12,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// maxHistoryEntries limits the nodes and the clients of a [listHistory], which is part of every status message.
+// maxHistoryEntries limits each map of a [listHistory], which is part of every status message.
 const maxHistoryEntries = 512
 
 // listHistory summarizes all lists of nodes that cluster clients were given, because a client may keep its list indefinitely.
@@ -20,22 +19,15 @@ const maxHistoryEntries = 512
 type listHistory struct {
 	nodes   map[string]nodeHistory // by Redis address, which is all that a client uses
 	clients map[string]clientState // by IP address; cleared when the primary changes
-	gaps    map[string]listGaps    // by IP address; only for those that have received a list without some node
-}
-
-// listGaps names the nodes that the clients at an address may not know, because one of their lists lacked them.
-type listGaps struct {
-	version uint64
-	nodes   []kv.NodeID // sorted
-}
-
-func (g listGaps) compare(other listGaps) int {
-	return cmp.Or(cmp.Compare(g.version, other.version), slices.Compare(g.nodes, other.nodes))
+	gaps    map[string][]kv.NodeID // by IP address: the nodes that one of its lists has lacked, sorted
 }
 
 type nodeHistory struct {
 	first, last int // enclose all slots that the node had in any list
 	isInAll     bool
+	// hasKnownGaps means that the history's gaps name each address whose list has lacked the node. They do not if that list
+	// predates the node, came from release 0.6, or went to one address too many.
+	hasKnownGaps bool
 }
 
 // clientState says which node lists the keys for the clients at an address. It only increases.
@@ -56,7 +48,7 @@ func summarizeList(r *Roster) listHistory {
 		address := s.Owner.formatAddress()
 		n, ok := h.nodes[address]
 		if !ok {
-			n = nodeHistory{first: s.First, isInAll: true}
+			n = nodeHistory{first: s.First, isInAll: true, hasKnownGaps: true}
 		}
 		n.first, n.last = min(n.first, s.First), max(n.last, s.Last)
 		h.nodes[address] = n
@@ -85,24 +77,39 @@ func (h listHistory) mergeWith(other listHistory) listHistory {
 			merged.clients[address] = max(merged.clients[address], state)
 		}
 	}
-	merged.gaps = mergeGaps(h.gaps, other.gaps)
-	return merged
-}
-
-func mergeGaps(a, b map[string]listGaps) map[string]listGaps {
-	merged := make(map[string]listGaps, len(a))
-	maps.Copy(merged, a)
-	for address, g := range b {
-		if old, ok := a[address]; g.compare(old) > 0 && (ok || len(merged) < maxHistoryEntries) {
-			merged[address] = g
-		}
+	var isWhole bool
+	if merged.gaps, isWhole = mergeGaps(h.gaps, other.gaps); !isWhole {
+		merged.nodes = forgetGaps(merged.nodes)
 	}
 	return merged
 }
 
+// forgetGaps returns a copy that no longer claims to know which addresses have received a list without a node.
+func forgetGaps(nodes map[string]nodeHistory) map[string]nodeHistory {
+	nodes = maps.Clone(nodes)
+	for address, n := range nodes {
+		n.hasKnownGaps = n.isInAll
+		nodes[address] = n
+	}
+	return nodes
+}
+
+// mergeGaps also reports whether all addresses have fit.
+func mergeGaps(a, b map[string][]kv.NodeID) (merged map[string][]kv.NodeID, isWhole bool) {
+	merged, isWhole = make(map[string][]kv.NodeID, len(a)), true
+	maps.Copy(merged, a)
+	for address, nodes := range b {
+		if a[address] == nil && len(merged) >= maxHistoryEntries {
+			isWhole = false
+			continue
+		}
+		merged[address] = slices.Compact(slices.Sorted(slices.Values(slices.Concat(a[address], nodes))))
+	}
+	return merged, isWhole
+}
+
 func (h listHistory) equals(other listHistory) bool {
-	isSame := func(a, b listGaps) bool { return a.compare(b) == 0 }
-	return maps.Equal(h.nodes, other.nodes) && maps.Equal(h.clients, other.clients) && maps.EqualFunc(h.gaps, other.gaps, isSame)
+	return maps.Equal(h.nodes, other.nodes) && maps.Equal(h.clients, other.clients) && maps.EqualFunc(h.gaps, other.gaps, slices.Equal)
 }
 
 // copyForPeer returns the part of a node's history that its peers adopt, so that they do not become deputies too.
@@ -126,9 +133,13 @@ func mergeNodes(a, b map[string]nodeHistory) map[string]nodeHistory {
 	}
 	for address, n := range b {
 		if old, ok := a[address]; ok {
-			merged[address] = nodeHistory{first: min(old.first, n.first), last: max(old.last, n.last), isInAll: old.isInAll && n.isInAll}
+			merged[address] = nodeHistory{
+				first: min(old.first, n.first), last: max(old.last, n.last),
+				isInAll: old.isInAll && n.isInAll, hasKnownGaps: old.hasKnownGaps && n.hasKnownGaps,
+			}
 		} else if len(merged) < maxHistoryEntries {
-			merged[address] = nodeHistory{first: n.first, last: n.last, isInAll: n.isInAll && len(a) == 0}
+			n.isInAll, n.hasKnownGaps = n.isInAll && len(a) == 0, n.hasKnownGaps && len(a) == 0
+			merged[address] = n
 		}
 	}
 	return merged
@@ -153,6 +164,7 @@ func readHistory(rd *wire.Reader) *listHistory {
 		address := rd.String(maxText)
 		h.nodes[address] = nodeHistory{first: int(rd.Uvarint()), last: int(rd.Uvarint()), isInAll: rd.Bool()}
 	}
+	h.nodes = forgetGaps(h.nodes)
 	for range rd.Count(1, maxHistoryEntries) {
 		address := rd.String(maxText)
 		h.clients[address] = clientState(rd.Byte())
@@ -162,26 +174,36 @@ func readHistory(rd *wire.Reader) *listHistory {
 
 // appendGaps encodes the part of the history that release 0.6 does not know.
 func (h listHistory) appendGaps(b []byte) []byte {
+	b = binary.AppendUvarint(b, uint64(len(h.nodes)))
+	for address, n := range h.nodes {
+		b = wire.AppendBool(wire.AppendString(b, address), n.hasKnownGaps)
+	}
 	b = binary.AppendUvarint(b, uint64(len(h.gaps)))
-	for address, g := range h.gaps {
-		b = binary.AppendUvarint(binary.AppendUvarint(wire.AppendString(b, address), g.version), uint64(len(g.nodes)))
-		for _, id := range g.nodes {
+	for address, nodes := range h.gaps {
+		b = binary.AppendUvarint(wire.AppendString(b, address), uint64(len(nodes)))
+		for _, id := range nodes {
 			b = binary.AppendUvarint(b, uint64(id))
 		}
 	}
 	return b
 }
 
-func readGaps(rd *wire.Reader) map[string]listGaps {
-	gaps := map[string]listGaps{}
+// readGaps completes a history that readHistory has just returned.
+func (h *listHistory) readGaps(rd *wire.Reader) {
 	for range rd.Count(1, maxHistoryEntries) {
-		address, g := rd.String(maxText), listGaps{version: rd.Uvarint()}
-		for range rd.Count(1, SlotCount) {
-			g.nodes = append(g.nodes, kv.NodeID(rd.Uvarint()))
+		address, hasKnownGaps := rd.String(maxText), rd.Bool()
+		if n, ok := h.nodes[address]; ok {
+			n.hasKnownGaps = hasKnownGaps
+			h.nodes[address] = n
 		}
-		gaps[address] = g
 	}
-	return gaps
+	h.gaps = map[string][]kv.NodeID{}
+	for range rd.Count(1, maxHistoryEntries) {
+		address := rd.String(maxText)
+		for range rd.Count(1, SlotCount) {
+			h.gaps[address] = append(h.gaps[address], kv.NodeID(rd.Uvarint()))
+		}
+	}
 }
 
 // RecordList notes that a client receives r's list of nodes. The other nodes know this once the roster is settled.
@@ -189,33 +211,30 @@ func (t *Tracker) RecordList(r *Roster, clientIP string) {
 	added := summarizeList(r)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	// A primary of release 0.6 does not report its listings, so a refresh has to stand in for them.
-	if _, isKnown := t.history.clients[clientIP]; isKnown && t.hasOldPeer() && r.Primary.ID == t.own.primary {
+	// A refresh stands in for a query to the primary if that node cannot report one, as in release 0.6, or does not count it.
+	_, isObserved := t.history.clients[clientIP]
+	if isObserved && r.Primary.ID == t.own.primary && (t.hasOldPeer() || r.mayHaveStuckClient(clientIP)) {
 		added.clients = map[string]clientState{clientIP: clientKnowsPrimary}
 	}
-	old := t.history.gaps[clientIP]
-	if nodes := t.findGaps(r, clientIP); !slices.Equal(nodes, old.nodes) {
-		added.gaps = map[string]listGaps{clientIP: {version: old.version + 1, nodes: nodes}}
+	// An absent member is added to the summary, because the merge would otherwise conclude that its gaps are unknown.
+	added.gaps = map[string][]kv.NodeID{}
+	for _, n := range t.listMembers() {
+		_, isListed := added.nodes[n.formatAddress()]
+		if known, ok := t.history.nodes[n.formatAddress()]; ok && !isListed {
+			known.isInAll = false
+			added.nodes[n.formatAddress()], added.gaps[clientIP] = known, append(added.gaps[clientIP], n.ID)
+		}
 	}
 	t.announceHistory(added)
 }
 
-// findGaps returns the nodes that an address may not know once it has received r's list. It requires t.mu.
-func (t *Tracker) findGaps(r *Roster, clientIP string) (nodes []kv.NodeID) {
-	_, wasWarned := t.history.clients[clientIP]
-	for _, id := range t.history.gaps[clientIP].nodes {
-		if isMember := t.peers[id] != nil || id == r.Self.ID; isMember && (id != r.Primary.ID || !wasWarned) {
-			nodes = append(nodes, id)
-		}
+// listMembers requires t.mu.
+func (t *Tracker) listMembers() []Node {
+	members := append(make([]Node, 0, len(t.peers)+1), t.own.node)
+	for _, p := range t.peers {
+		members = append(members, p.status.node)
 	}
-	for id, p := range t.peers {
-		mayHaveSlots := !p.hasReplied || p.status.node.Mode == clusterMode
-		if mayHaveSlots && !slices.ContainsFunc(r.Ready, func(n Node) bool { return n.ID == id }) {
-			nodes = append(nodes, id)
-		}
-	}
-	slices.Sort(nodes)
-	return slices.Compact(nodes)
+	return members
 }
 
 // announceHistory requires t.mu.

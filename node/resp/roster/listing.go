@@ -19,12 +19,12 @@ import (
 //  3. If the address still does not query the primary, one node becomes its deputy, and returns all keys.
 //  4. If the address queries the primary after all, that request fails, because the client may already have all keys from the
 //     deputy. From then on, rule 1 applies.
-//  5. If the address may have a client that never refreshes and lacks the primary, a query to the primary may come from another
-//     client. It counts for rules 1 and 4 only after the address has followed the error of rule 2. Until then, that other client
-//     gets duplicates, which do less harm than missing keys.
+//  5. If the address may have received a list without the primary, one of its clients may still use that list. Its queries to
+//     the primary then do not count, and rule 1 applies only after it has received the error of rule 2 and fetched a list.
+//     Meanwhile, a client that queries both the primary and the deputy gets duplicates, which do less harm than missing keys.
 //
-// A client still finds no keys if its list lacks the primary, and another client at its address refreshes its list and queries
-// that node. No rule can serve both: after a rolling restart, clients may hold the lists ab, ac and bc, no one of these nodes is in
+// A client still finds no keys if its list lacks the primary, and another client at its address refreshes its list. No rule returns
+// each key exactly once to all clients: after a rolling restart, they may hold the lists ab, ac and bc, no one of these nodes is in
 // all three, and their requests look the same.
 
 // primaryWait is how long a node waits to learn that a client also queries the primary. It spares an error to the clients that
@@ -144,11 +144,12 @@ func (r *Roster) mayLackPrimary(l Listing) bool {
 	return !l.HasSlot && len(r.history.nodes) > 0 && !r.history.nodes[r.Primary.formatAddress()].isInAll
 }
 
-// mayHaveStuckClient reports whether an address has received a list without the primary, and shows no sign of having replaced it.
-// A client that refreshes at each failure has received a list without each node, because all of them have restarted since.
+// mayHaveStuckClient reports whether rule 5 applies to an address. It exempts one that has received a list without each node. Such
+// an address has a client that refreshes at each failure, and whose next refresh would end the rule anyway.
 func (r *Roster) mayHaveStuckClient(clientIP string) bool {
-	gaps := r.history.gaps[clientIP].nodes
-	return slices.Contains(gaps, r.Primary.ID) && slices.ContainsFunc(r.Ready, func(n Node) bool { return !slices.Contains(gaps, n.ID) })
+	gaps := r.history.gaps[clientIP]
+	mayLackPrimary := slices.Contains(gaps, r.Primary.ID) || !r.history.nodes[r.Primary.formatAddress()].hasKnownGaps
+	return mayLackPrimary && len(gaps) < r.members
 }
 
 func (r *Roster) chooseAsPrimary(l Listing) listingChoice {

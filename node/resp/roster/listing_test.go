@@ -3,7 +3,6 @@ package roster
 import (
 	"context"
 	"errors"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -18,7 +17,7 @@ import (
 const replyLetters = "-ARST"
 
 func makeRoster(names string) *Roster {
-	r := &Roster{PrimaryEpoch: 5}
+	r := &Roster{PrimaryEpoch: 5, members: len(names)}
 	for _, name := range names {
 		r.Ready = append(r.Ready, Node{ID: kv.NodeID(name), Host: string(name)})
 	}
@@ -63,10 +62,10 @@ func TestChooseReply(t *testing.T) {
 }
 
 func TestFullHistoryMissesNoKeys(t *testing.T) {
-	many := listHistory{nodes: map[string]nodeHistory{}, clients: map[string]clientState{}, gaps: map[string]listGaps{}}
+	many := listHistory{nodes: map[string]nodeHistory{}, clients: map[string]clientState{}, gaps: map[string][]kv.NodeID{}}
 	for i := range maxHistoryEntries + 1 {
 		key := strconv.Itoa(i)
-		many.nodes[key], many.clients[key], many.gaps[key] = nodeHistory{}, clientWarned, listGaps{version: 1}
+		many.nodes[key], many.clients[key], many.gaps[key] = nodeHistory{}, clientWarned, []kv.NodeID{1}
 	}
 	r := makeRoster("ab")
 	r.history = r.history.mergeWith(many)
@@ -119,6 +118,7 @@ func TestOnlyFirstListWaitsForMissingNodes(t *testing.T) {
 
 // giveOutPartialLists records the lists that clients fetch during a rolling restart. No node is in all of them.
 func (w *testNetwork) giveOutPartialLists() {
+	w.fetchList(1, "seed")
 	for id := range kv.NodeID(3) {
 		seed := w.findTracker(id + 1)
 		seed.RecordList(&Roster{Slots: divideSlots([]status{{node: seed.Current().Self}})}, "seed")
@@ -182,47 +182,90 @@ func TestEveryListFindsEachKeyOnce(t *testing.T) {
 	})
 }
 
-func (w *testNetwork) fetchList(from kv.NodeID) {
+func (w *testNetwork) fetchList(from kv.NodeID, clientIP string) {
 	seed := w.findTracker(from)
-	seed.RecordList(seed.Current(), "ip")
+	seed.RecordList(seed.Current(), clientIP)
 	seed.AwaitSettled(w.t.Context(), time.Second)
 }
 
-// restartInTurn takes each node out of the list for a while. The address "ip" fetches a list before and after that, and while one
-// of the nodes in fetchWithout is down.
-func (w *testNetwork) restartInTurn(fetchWithout ...kv.NodeID) {
-	w.fetchList(1)
+// restartInTurn takes each node out of the list for a while, and calls whileDown meanwhile.
+func (w *testNetwork) restartInTurn(whileDown func(kv.NodeID)) {
 	for id := kv.NodeID(1); id <= 3; id++ {
 		w.unwell.Store(id, true)
-		if time.Sleep(time.Second); slices.Contains(fetchWithout, id) {
-			w.fetchList(id%3 + 1)
-		}
+		time.Sleep(time.Second)
+		whileDown(id)
 		w.unwell.Clear()
 		time.Sleep(time.Second)
 	}
 	w.expectAfter(time.Second, "123/1")
-	w.fetchList(1)
 }
 
-// Two clients share an address. One of them started while the future primary was down, and never refreshes.
+// Two clients share an address. One of them has started without the future primary, and never refreshes.
 func TestLateClientFindsKeysBesideAnEarlierOne(t *testing.T) {
+	for name, start := range map[string]func(w *testNetwork){
+		"from a ready node":    func(w *testNetwork) { w.fetchList(2, "ip") },
+		"from the absent node": func(w *testNetwork) { w.fetchList(1, "ip") },
+		"after too many others": func(w *testNetwork) {
+			for i := range maxHistoryEntries {
+				w.findTracker(2).RecordList(w.findTracker(2).Current(), strconv.Itoa(i))
+			}
+			w.fetchList(2, "ip")
+		},
+		"from release 0.6": func(w *testNetwork) {
+			old := summarizeList(w.findTracker(2).Current())
+			if _, err := w.findTracker(3).Serve(2, status{node: w.findTracker(2).Current().Self, start: 1, history: &old}.encode()); err != nil {
+				w.t.Error(err)
+			}
+		},
+		"before the node was in any list": func(w *testNetwork) { w.fetchList(2, "ip") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				w := startNetwork(t, clusterMode, clusterMode, clusterMode)
+				if !strings.HasPrefix(name, "before") {
+					w.fetchList(1, "ip")
+				}
+				w.restartInTurn(func(id kv.NodeID) {
+					if id == 1 {
+						start(w)
+					}
+				})
+				w.fetchList(1, "ip")
+				w.expectListings("1", "A")
+				w.expectListings("23", "R", "A-")
+				w.expectListings("123", "AA-")
+				w.expectListings("23", "A-")
+			})
+		})
+	}
+}
+
+func TestRefreshPreventsDuplicatesEvenIfOnlyOneRequestIsRepeated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := startNetwork(t, clusterMode, clusterMode, clusterMode)
-		w.restartInTurn(1)
-		w.expectListings("1", "A")
-		w.expectListings("23", "R", "A-")
-		w.expectListings("123", "AA-")
-		w.expectListings("23", "A-")
-		w.fetchList(2)
-		w.expectListings("123", "S", "A--")
+		w.fetchList(1, "ip")
+		w.restartInTurn(func(id kv.NodeID) {
+			if id == 1 {
+				w.fetchList(2, "ip")
+			}
+		})
+		w.expectListings("123", "AR")
+		w.fetchList(2, "ip")
+		w.expectListings("23", "--")
+		w.expectListings("123", "A--")
 	})
 }
 
-func TestClientThatRefreshesAtEachFailureGetsNoError(t *testing.T) {
+func TestClientsThatRefreshAlwaysOrNeverGetNoError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := startNetwork(t, clusterMode, clusterMode, clusterMode)
-		w.restartInTurn(1, 2, 3)
-		w.expectListings("123", "A--", "A--")
+		w.fetchList(1, "never")
+		w.restartInTurn(func(id kv.NodeID) { w.fetchList(id%3+1, "always") })
+		for _, clientIP := range []string{"never", "always"} {
+			if got := w.listInTurn("123", clientIP); got != "A--" {
+				t.Errorf("%s: the nodes replied %s", clientIP, got)
+			}
+		}
 	})
 }
 

@@ -49,6 +49,7 @@ type Roster struct {
 	Isolated bool
 
 	peers     []status // of the reachable nodes that have this node's mode
+	members   int      // the number of all nodes, including this one
 	history   listHistory
 	isForming bool          // no client has a list yet, and some node is not ready
 	replaced  chan struct{} // closed when a newer snapshot exists
@@ -108,6 +109,6 @@ func decodeStatus(from kv.NodeID, b []byte) (status, error) {
 	}
 	var err error
 	s.table, err = readSlotTable(rd)
-	s.history.gaps = readGaps(rd)
+	s.history.readGaps(rd)
 	return s, cmp.Or(err, rd.Err())
 }

@@ -283,7 +283,7 @@ func (t *Tracker) updateReadiness(isHealthy, isFull, hasMajority bool) {
 }
 
 func (t *Tracker) publishRoster() {
-	r := &Roster{Self: t.own.node, Isolated: t.isolated, replaced: make(chan struct{})}
+	r := &Roster{Self: t.own.node, Isolated: t.isolated, members: len(t.peers) + 1, replaced: make(chan struct{})}
 	var ready []status
 	if t.own.rank != 0 {
 		ready = append(ready, t.own)

@@ -189,12 +189,12 @@ func TestStatusEncoding(t *testing.T) {
 	}
 	want.isFull, want.node.SentinelHost, want.node.SentinelPort = true, "s", 7
 	const added = "\x01\x01s\x07\x01\x01a\x02\x03\x01\x01\x01c\x02"
-	want.history = &listHistory{nodes: map[string]nodeHistory{"a": {2, 3, true}}, clients: map[string]clientState{"c": clientKnowsPrimary}}
+	want.history = &listHistory{nodes: map[string]nodeHistory{"a": {2, 3, true, true}}, clients: map[string]clientState{"c": clientKnowsPrimary}}
 	if got, err := decodeStatus(9, []byte(encoded+added)); !reflect.DeepEqual(got, want) || err != nil {
 		t.Errorf("the status of release 0.6 decodes to %+v, %v", got, err)
 	}
-	const table = "\x01\x02\x01\xff\x7f\x03\x04\x05\x01h" + "\x01\x01c\x06\x02\x07\x08"
-	want.history.gaps = map[string]listGaps{"c": {version: 6, nodes: []kv.NodeID{7, 8}}}
+	const table = "\x01\x02\x01\xff\x7f\x03\x04\x05\x01h" + "\x01\x01a\x00\x01\x01c\x02\x07\x08"
+	want.history.nodes["a"], want.history.gaps = nodeHistory{2, 3, true, false}, map[string][]kv.NodeID{"c": {7, 8}}
 	want.table = &slotTable{epoch: 1, version: 2, slots: Slots{{Last: SlotCount - 1, rank: 3, Owner: Node{ID: 4, Port: 5, Host: "h"}}}}
 	got, err := decodeStatus(9, []byte(encoded+added+table+"a later field"))
 	if !reflect.DeepEqual(got, want) || err != nil || string(want.encode()) != encoded+added+table {
