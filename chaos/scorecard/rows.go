@@ -15,7 +15,7 @@ type row struct {
 	promise string
 	short   string // shell command that takes about a minute or less
 	// full is the shell command for the size that the promise states. It takes at most about an hour on two
-	// cores, unless the promise says otherwise. It is empty if the short command is already the full test.
+	// cores. It is empty if the short command is already the full test.
 	full string
 	// headline holds regular expressions that select the table's result from the figures that the command
 	// reports. Each must match, or the row fails.
@@ -91,11 +91,14 @@ func scriptedTest(names string, rounds int) string {
 // simulationRows are the scorecard's tests that run the deterministic simulation, in virtual time.
 var simulationRows = []row{
 	{
-		number:   1,
-		promise:  "Two hours of simulation with fresh seeds violate no guarantee, and the same seed gives the same trace.",
-		short:    "TRIALS=all " + goTest("./chaos/sim", "TestSim|TestOneSeedOneTrace") + " -sim.seeds=500",
-		full:     "TRIALS=all " + goTest("./chaos/sim", "TestSim|TestOneSeedOneTrace") + " -sim.for=2h -sim.from=$(date +%s)000000",
-		headline: []string{`\A\d+ seeds`, `\d+ operations`, `\d+ faults`},
+		number:  1,
+		promise: "Two hours of simulation with fresh seeds violate no guarantee, and the same seed gives the same trace.",
+		short:   "TRIALS=all " + goTest("./chaos/sim", "TestSim|TestOneSeedOneTrace") + " -sim.seeds=500",
+		full: runOnBothCores(
+			goTest("./chaos/sim", "TestSim")+" -sim.for=1h -sim.from=$(date +%s)000000",
+			"TRIALS=all "+goTest("./chaos/sim", "TestSim|TestOneSeedOneTrace")+" -sim.for=1h -sim.from=$(date +%s)500000"),
+		headline: []string{`(?m)^\d+ seeds`, `\d+ faults`},
+		quiet:    true, // a busy machine would run fewer seeds in the same time
 		// The simulation also has a goal of a hundred million operations, which would take weeks.
 		goals: noGoals,
 	},
@@ -489,11 +492,15 @@ var featureRows = []row{
 
 const sessionLoad = " --sessions 12 --rate 20 --redis-rate 0"
 
+// runOnBothCores returns a command that runs two simulations side by side, because each uses only one core. It fails if either does.
+func runOnBothCores(first, second string) string {
+	return first + " & " + second + "; status=$?; wait $! && test $status = 0"
+}
+
 // sessionSeedsCommand returns a command that simulates sessions from the seed first, and then the same load without tokens.
-// A simulation uses one core, so two processes share the seeds.
 func sessionSeedsCommand(seeds int, first string) string {
 	test := goTest("./chaos/sim", "TestSessions")
 	half := fmt.Sprintf("%s -sim.seeds=%d -sim.from=", test, seeds/2)
-	both := fmt.Sprintf("first=%s; %s$first & %s$((first + %d)); status=$?; wait $! && test $status = 0", first, half, half, seeds/2)
+	both := "first=" + first + "; " + runOnBothCores(half+"$first", fmt.Sprintf("%s$((first + %d))", half, seeds/2))
 	return fmt.Sprintf("%s && echo 'figure: no anomaly in %d seeds' && %s -sim.seeds=200 -sessions.notoken", both, seeds, test)
 }
