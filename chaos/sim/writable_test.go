@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/transport"
 )
 
 // The scenes in this file leave a write only the w nodes that it asks for.
@@ -85,6 +86,40 @@ func TestLateWriteOnSlowLinks(t *testing.T) {
 		}
 		s.must(s.put(0, coordinator.Put{WriteID: s.newID(-2 * time.Second), Options: coordinator.Options{Timeout: 2 * time.Second}}))
 	})
+}
+
+// TestWriteOutlivesHolderOfLargeValue loses the only replica with a large value, just after a write has read that replica's record.
+func TestWriteOutlivesHolderOfLargeValue(t *testing.T) {
+	const methodFetch, methodValue transport.Method = 1, 3
+	for name, p := range map[string]coordinator.Put{
+		"put with a context": {Options: coordinator.Options{W: quorum.One}},
+		"delayed put":        {},
+		"overwrite":          {Overwrite: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+				holder, isLost := s.replicas[0].id, false
+				s.net.Drops = func(l virtual.Link, m transport.Method) bool {
+					isLost = isLost || m == methodValue
+					return l.From == holder || (isLost && l.To == holder) || (!isLost && l.To == s.replicas[2].id && m == methodFetch)
+				}
+				s.must(s.callCoordinator(s.replicas[0], func(ctx context.Context, c *coordinator.Coordinator) error {
+					small := coordinator.Put{Key: s.subject, Value: []byte("seen"), Options: coordinator.Options{W: quorum.One}}
+					done, err := c.Put(ctx, small)
+					if p.W == quorum.One {
+						p.Token = done.Token
+					}
+					small.Value = make([]byte, kv.InlineLimit+1)
+					_, largeErr := c.Put(ctx, small)
+					return errors.Join(err, largeErr)
+				}))
+				p.WriteID = s.newID(-2 * time.Second)
+				if s.must(s.put(1, p)); !isLost {
+					t.Error("the write has not asked for the large value")
+				}
+			})
+		})
+	}
 }
 
 // TestFallbackReplacesDeadReplica leaves one fallback node and one replica, which pauses.

@@ -18,6 +18,20 @@ func overwriteBugs() []plantedBug {
 			new:  "q = q.BestEffort()",
 		},
 		{
+			name: "a write waits for a large value until its deadline", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestWriteOutlivesHolderOfLargeValue",
+			file: "coordinator/internal/read/external.go",
+			old:  "time.Until(deadline)/2",
+			new:  "time.Until(deadline)",
+		},
+		{
+			name: "a write cannot do without a large value that it has read", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestWriteOutlivesHolderOfLargeValue",
+			file: "coordinator/internal/write/preread.go",
+			old:  "isLost := id != wr.pool.Self &&",
+			new:  "isLost := false &&",
+		},
+		{
 			name: "an overwrite reads first only under last write wins", breaks: replacesAcknowledged,
 			pkg: "./chaos/sim", test: "TestOverwriteReplacesMissedWrites",
 			file: "coordinator/internal/write/preread.go",

@@ -226,6 +226,10 @@ func (c *collector) sendPending() {
 func (c *collector) sendNext() {
 	a, begun := c.calls[len(c.begun)], time.Now()
 	c.begun = append(c.begun, begun)
+	if slices.Contains(c.Excluded, a.node) {
+		c.deliverReply(a, begun, message.FetchReply{}, errExcluded)
+		return
+	}
 	if a.node != a.owner {
 		fanout.MarkFallback(c.recorder, a.node, a.owner)
 	}

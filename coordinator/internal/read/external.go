@@ -14,7 +14,10 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-var errBadValue = errors.New("the value does not match its checksum")
+var (
+	errBadValue = errors.New("the value does not match its checksum")
+	errExcluded = errors.New("it did not send a large value in time")
+)
 
 // Source is a node from which to fetch a large value that is stored outside its record.
 type Source struct {
@@ -94,7 +97,8 @@ func undeliveredError(found Result, v kv.Version, code kv.Code, tally *quorum.Ta
 }
 
 // FetchBlob fetches a large value that is stored outside its record. d is the value's dot (version), and the
-// argument known is the read result that refers to it.
+// argument known is the read result that refers to it. The caller has yet to store the value, so the fetch may take only half of the
+// remaining time.
 func (rd *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vclock.Dot) (kv.Blob, error) {
 	if known == nil {
 		return kv.Blob{}, unknownDotError(d)
@@ -103,8 +107,24 @@ func (rd *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vc
 	if i < 0 {
 		return kv.Blob{}, unknownDotError(d)
 	}
+	if deadline, ok := ctx.Deadline(); ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
+		defer cancel()
+	}
 	data, err := rd.fetchExternal(ctx, at, found, found.Merged.Live[i])
 	return kv.Blob{Dot: d, Data: data}, err
+}
+
+// ListHolders returns the nodes that have replied with the version d.
+func (res *Result) ListHolders(key kv.Key, d vclock.Dot) (holders []kv.NodeID) {
+	_, found, _ := res.findDot(key, d)
+	for _, r := range found.Replies {
+		if r.Err == nil && r.Record.Holds(d) {
+			holders = append(holders, r.From)
+		}
+	}
+	return holders
 }
 
 func unknownDotError(d vclock.Dot) error { return fmt.Errorf("no replica reported the version %v", d) }

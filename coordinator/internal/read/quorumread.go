@@ -23,6 +23,8 @@ type Request struct {
 	Floor    vclock.Clock // wait for additional replies until the result covers this version vector
 	Reap     uint64       // number of a tombstone garbage collection that each replica must catch up with before it replies
 	AwaitAll bool         // wait for all replies, even once the quorum in Need has become impossible
+	// Excluded nodes count as failed, and are not called.
+	Excluded []kv.NodeID
 	// Suffices, if not nil, lets the read succeed without its quorum once the other replies are overdue or have failed.
 	Suffices func(*Result) bool
 	// Linger is how long a read that has its quorum waits for the other nodes that it has called, unless they are known

@@ -66,7 +66,7 @@ func (wr *Writer) assignVersion(ctx context.Context, pl quorum.Plan, in Request,
 			return rep, nil
 		}
 		if missing, ok := errors.AsType[*message.MissingBlobsError](err); ok {
-			blobs, err = wr.fetchBlobs(ctx, &in, blobs, missing.Dots)
+			blobs, err = wr.fetchBlobs(ctx, &in, &reads, blobs, missing.Dots)
 		} else {
 			err = wr.planNextRead(ctx, &in, &reads, err)
 		}

@@ -13,10 +13,14 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// fetchBlobs appends the large values with the given dots to blobs. The write has read their records from other replicas.
-func (wr *Writer) fetchBlobs(ctx context.Context, in *Request, blobs []kv.Blob, dots []vclock.Dot) ([]kv.Blob, error) {
+// fetchBlobs appends the large values with the given dots to blobs. The write has read their records from other replicas. If those
+// have become unreachable, it plans another read instead.
+func (wr *Writer) fetchBlobs(ctx context.Context, in *Request, plan *readPlan, blobs []kv.Blob, dots []vclock.Dot) ([]kv.Blob, error) {
 	for _, d := range dots {
 		b, err := wr.reader.FetchBlob(ctx, in.Key, in.PreRead, d)
+		if err != nil && ctx.Err() == nil && wr.planReadWithoutHolders(in, plan, d, err) {
+			return blobs, nil
+		}
 		if err != nil {
 			return nil, message.NotStarted(err)
 		}

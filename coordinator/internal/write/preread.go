@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // A plain put needs only the coordinator's own record. This file serves the writes that depend on other replicas too: overwrites,
@@ -90,6 +91,23 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 	}
 	plan.isDue = true
 	return nil
+}
+
+// planReadWithoutHolders handles the failure to fetch the large value d, and reports whether it has changed the plan. A leaderless
+// write goes on as if the unreachable nodes with that value had been lost a moment earlier, before they replied to its read. The new
+// read still needs its quorum, if it has one.
+func (wr *Writer) planReadWithoutHolders(in *Request, plan *readPlan, d vclock.Dot, failure error) bool {
+	e, ok := errors.AsType[*kv.Error](failure)
+	if !ok || !plan.hasRead || in.order != (leaderless{}) {
+		return false
+	}
+	for _, id := range in.PreRead.ListHolders(in.Key, d) {
+		isLost := id != wr.pool.Self && (e.Code == kv.CodeTimeout || !wr.pool.Replicas.Connected(id))
+		if isLost && !slices.Contains(plan.query.Excluded, id) {
+			plan.query.Excluded, plan.isDue = append(plan.query.Excluded, id), true
+		}
+	}
+	return plan.isDue
 }
 
 // isConditionInDoubt reports whether a condition has failed, although an earlier attempt may have succeeded on a replica that was not
