@@ -97,7 +97,7 @@ var simulationRows = []row{
 		full: runOnBothCores(
 			goTest("./chaos/sim", "TestSim")+" -sim.for=1h -sim.from=$(date +%s)000000",
 			"TRIALS=all "+goTest("./chaos/sim", "TestSim|TestOneSeedOneTrace")+" -sim.for=1h -sim.from=$(date +%s)500000"),
-		headline: []string{`(?m)^\d+ seeds`, `\d+ faults`},
+		headline: []string{positive + ` seeds, \S+ simulated`, positive + ` seeds gave the same trace`},
 		quiet:    true, // a busy machine would run fewer seeds in the same time
 		// The simulation also has a goal of a hundred million operations, which would take weeks.
 		goals: noGoals,
