@@ -189,7 +189,7 @@ func (h listHistory) appendGaps(b []byte) []byte {
 }
 
 // readGaps completes a history that readHistory has just returned.
-func (h *listHistory) readGaps(rd *wire.Reader) {
+func readGaps(rd *wire.Reader, h *listHistory) {
 	for range rd.Count(1, maxHistoryEntries) {
 		address, hasKnownGaps := rd.String(maxText), rd.Bool()
 		if n, ok := h.nodes[address]; ok {

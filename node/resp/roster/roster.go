@@ -109,6 +109,6 @@ func decodeStatus(from kv.NodeID, b []byte) (status, error) {
 	}
 	var err error
 	s.table, err = readSlotTable(rd)
-	s.history.readGaps(rd)
+	readGaps(rd, s.history)
 	return s, cmp.Or(err, rd.Err())
 }

@@ -189,7 +189,9 @@ func TestStatusEncoding(t *testing.T) {
 	}
 	want.isFull, want.node.SentinelHost, want.node.SentinelPort = true, "s", 7
 	const added = "\x01\x01s\x07\x01\x01a\x02\x03\x01\x01\x01c\x02"
-	want.history = &listHistory{nodes: map[string]nodeHistory{"a": {2, 3, true, true}}, clients: map[string]clientState{"c": clientKnowsPrimary}}
+	want.history = &listHistory{
+		nodes: map[string]nodeHistory{"a": {2, 3, true, true}}, clients: map[string]clientState{"c": clientKnowsPrimary},
+	}
 	if got, err := decodeStatus(9, []byte(encoded+added)); !reflect.DeepEqual(got, want) || err != nil {
 		t.Errorf("the status of release 0.6 decodes to %+v, %v", got, err)
 	}
