@@ -88,13 +88,32 @@ func TestLateWriteOnSlowLinks(t *testing.T) {
 	})
 }
 
+const methodFetch, methodValue transport.Method = 1, 3
+
+// putLargeSibling gives the first replica two values, of which one is large. It returns the context of the other.
+func (s *overwriteScene) putLargeSibling() (done coordinator.PutResult) {
+	s.t.Helper()
+	s.must(s.callCoordinator(s.replicas[0], func(ctx context.Context, c *coordinator.Coordinator) (err error) {
+		p := coordinator.Put{Key: s.subject, Value: []byte("seen"), Options: coordinator.Options{W: quorum.One}}
+		done, err = c.Put(ctx, p)
+		p.Value = make([]byte, kv.InlineLimit+1)
+		_, largeErr := c.Put(ctx, p)
+		return errors.Join(err, largeErr)
+	}))
+	return done
+}
+
 // TestWriteOutlivesHolderOfLargeValue loses the only replica with a large value, just after a write has read that replica's record.
 func TestWriteOutlivesHolderOfLargeValue(t *testing.T) {
-	const methodFetch, methodValue transport.Method = 1, 3
-	for name, p := range map[string]coordinator.Put{
-		"put with a context": {Options: coordinator.Options{W: quorum.One}},
-		"delayed put":        {},
-		"overwrite":          {Overwrite: true},
+	for name, c := range map[string]struct {
+		put        coordinator.Put
+		delay      time.Duration
+		hasContext bool
+	}{
+		"put with a context": {coordinator.Put{Options: coordinator.Options{W: quorum.One}}, 2 * time.Second, true},
+		"delayed put":        {coordinator.Put{}, 2 * time.Second, false},
+		"delayed overwrite":  {coordinator.Put{Overwrite: true}, 2 * time.Second, false},
+		"overwrite":          {coordinator.Put{Overwrite: true}, 0, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
@@ -103,18 +122,55 @@ func TestWriteOutlivesHolderOfLargeValue(t *testing.T) {
 					isLost = isLost || m == methodValue
 					return l.From == holder || (isLost && l.To == holder) || (!isLost && l.To == s.replicas[2].id && m == methodFetch)
 				}
-				s.must(s.callCoordinator(s.replicas[0], func(ctx context.Context, c *coordinator.Coordinator) error {
-					small := coordinator.Put{Key: s.subject, Value: []byte("seen"), Options: coordinator.Options{W: quorum.One}}
-					done, err := c.Put(ctx, small)
-					if p.W == quorum.One {
-						p.Token = done.Token
+				if done := s.putLargeSibling(); c.hasContext {
+					c.put.Token = done.Token
+				}
+				c.put.WriteID = s.newID(-c.delay)
+				if s.must(s.put(1, c.put)); !isLost {
+					t.Error("the write has not asked for the large value")
+				}
+			})
+		})
+	}
+}
+
+// TestLoneWriteOutlivesCrashOfHolder makes the fetch of a large value fail at once, and leaves no other replica to coordinate.
+func TestLoneWriteOutlivesCrashOfHolder(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		holder, hasCrashed := s.replicas[0], false
+		kill := func(m *machine) { s.injectFault(plan.Fault{Kind: plan.Kill, Node: m.index, For: healTimeout}) }
+		kill(s.replicas[2])
+		s.net.Drops = func(l virtual.Link, m transport.Method) bool {
+			if m == methodValue && !hasCrashed {
+				hasCrashed = true
+				s.sched.Schedule(s.sched.Now(), "crash", func() { kill(holder) })
+			}
+			return l.From == holder.id
+		}
+		p := coordinator.Put{Token: s.putLargeSibling().Token, Options: coordinator.Options{W: quorum.One}}
+		if s.must(s.put(1, p)); !hasCrashed {
+			t.Error("the write has not asked for the large value")
+		}
+	})
+}
+
+// TestWriteAwaitsSlowLargeValue needs most of a write's time to send a large value, from a replica that the write cannot do without.
+func TestWriteAwaitsSlowLargeValue(t *testing.T) {
+	o := coordinator.Options{Timeout: 2 * time.Second}
+	for name, p := range map[string]coordinator.Put{"delayed put": {Options: o}, "overwrite": {Options: o, Overwrite: true}} {
+		t.Run(name, func(t *testing.T) {
+			playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+				holder, isSlow := s.replicas[0].id, false
+				s.net.Drops = func(l virtual.Link, m transport.Method) bool {
+					if m == methodValue && !isSlow {
+						isSlow = true
+						s.sched.Schedule(s.sched.Now()+o.Timeout*3/4, "resume", s.net.Stall(virtual.Link{From: holder, To: l.From}))
 					}
-					small.Value = make([]byte, kv.InlineLimit+1)
-					_, largeErr := c.Put(ctx, small)
-					return errors.Join(err, largeErr)
-				}))
+					return l.From == holder || l.To == s.replicas[2].id
+				}
+				s.putLargeSibling()
 				p.WriteID = s.newID(-2 * time.Second)
-				if s.must(s.put(1, p)); !isLost {
+				if s.must(s.put(1, p)); !isSlow {
 					t.Error("the write has not asked for the large value")
 				}
 			})

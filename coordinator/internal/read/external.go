@@ -97,8 +97,7 @@ func undeliveredError(found Result, v kv.Version, code kv.Code, tally *quorum.Ta
 }
 
 // FetchBlob fetches a large value that is stored outside its record. d is the value's dot (version), and the
-// argument known is the read result that refers to it. The caller has yet to store the value, so the fetch may take only half of the
-// remaining time.
+// argument known is the read result that refers to it.
 func (rd *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vclock.Dot) (kv.Blob, error) {
 	if known == nil {
 		return kv.Blob{}, unknownDotError(d)
@@ -107,21 +106,21 @@ func (rd *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vc
 	if i < 0 {
 		return kv.Blob{}, unknownDotError(d)
 	}
-	if deadline, ok := ctx.Deadline(); ok {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
-		defer cancel()
-	}
 	data, err := rd.fetchExternal(ctx, at, found, found.Merged.Live[i])
 	return kv.Blob{Dot: d, Data: data}, err
 }
 
-// ListHolders returns the nodes that have replied with the version d.
-func (res *Result) ListHolders(key kv.Key, d vclock.Dot) (holders []kv.NodeID) {
-	_, found, _ := res.findDot(key, d)
-	for _, r := range found.Replies {
-		if r.Err == nil && r.Record.Holds(d) {
-			holders = append(holders, r.From)
+// ListRemoteHolders returns the nodes that have replied with one of the given versions, unless the node self has that version too.
+func (res *Result) ListRemoteHolders(key kv.Key, dots []vclock.Dot, self kv.NodeID) (holders []kv.NodeID) {
+	for _, d := range dots {
+		_, found, _ := res.findDot(key, d)
+		if slices.ContainsFunc(found.Replies, func(r Reply) bool { return r.From == self && r.Record.Holds(d) }) {
+			continue
+		}
+		for _, r := range found.Replies {
+			if r.Err == nil && r.Record.Holds(d) {
+				holders = append(holders, r.From)
+			}
 		}
 	}
 	return holders

@@ -56,7 +56,7 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 func (wr *Writer) assignVersion(ctx context.Context, pl quorum.Plan, in Request, reads readPlan) (*Replication, error) {
 	blobs := newBlobs(&in)
 	for {
-		if reads.isDue {
+		for reads.isDue {
 			if err := wr.readFirst(ctx, pl, &in, &reads); err != nil {
 				return nil, err
 			}
@@ -66,7 +66,7 @@ func (wr *Writer) assignVersion(ctx context.Context, pl quorum.Plan, in Request,
 			return rep, nil
 		}
 		if missing, ok := errors.AsType[*message.MissingBlobsError](err); ok {
-			blobs, err = wr.fetchBlobs(ctx, &in, &reads, blobs, missing.Dots)
+			blobs, err = wr.fetchBlobs(ctx, pl, &in, &reads, blobs, missing.Dots)
 		} else {
 			err = wr.planNextRead(ctx, &in, &reads, err)
 		}

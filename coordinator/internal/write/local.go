@@ -1,7 +1,6 @@
 package write
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -12,22 +11,6 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
-
-// fetchBlobs appends the large values with the given dots to blobs. The write has read their records from other replicas. If those
-// have become unreachable, it plans another read instead.
-func (wr *Writer) fetchBlobs(ctx context.Context, in *Request, plan *readPlan, blobs []kv.Blob, dots []vclock.Dot) ([]kv.Blob, error) {
-	for _, d := range dots {
-		b, err := wr.reader.FetchBlob(ctx, in.Key, in.PreRead, d)
-		if err != nil && ctx.Err() == nil && wr.planReadWithoutHolders(in, plan, d, err) {
-			return blobs, nil
-		}
-		if err != nil {
-			return nil, message.NotStarted(err)
-		}
-		blobs = append(blobs, b)
-	}
-	return blobs, nil
-}
 
 func newBlobs(in *Request) []kv.Blob {
 	if in.Tombstone || len(in.Value) <= kv.InlineLimit || len(in.Ops) > 0 {

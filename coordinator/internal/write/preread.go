@@ -11,7 +11,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/vclock"
 )
 
 // A plain put needs only the coordinator's own record. This file serves the writes that depend on other replicas too: overwrites,
@@ -93,23 +92,6 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 	return nil
 }
 
-// planReadWithoutHolders handles the failure to fetch the large value d, and reports whether it has changed the plan. A leaderless
-// write goes on as if the unreachable nodes with that value had been lost a moment earlier, before they replied to its read. The new
-// read still needs its quorum, if it has one.
-func (wr *Writer) planReadWithoutHolders(in *Request, plan *readPlan, d vclock.Dot, failure error) bool {
-	e, ok := errors.AsType[*kv.Error](failure)
-	if !ok || !plan.hasRead || in.order != (leaderless{}) {
-		return false
-	}
-	for _, id := range in.PreRead.ListHolders(in.Key, d) {
-		isLost := id != wr.pool.Self && (e.Code == kv.CodeTimeout || !wr.pool.Replicas.Connected(id))
-		if isLost && !slices.Contains(plan.query.Excluded, id) {
-			plan.query.Excluded, plan.isDue = append(plan.query.Excluded, id), true
-		}
-	}
-	return plan.isDue
-}
-
 // isConditionInDoubt reports whether a condition has failed, although an earlier attempt may have succeeded on a replica that was not
 // read. A read of all replicas can make that outcome definite.
 func (in *Request) isConditionInDoubt(err error) bool {
@@ -117,7 +99,8 @@ func (in *Request) isConditionInDoubt(err error) bool {
 	return ok && e.Code == kv.CodePrecondition && e.Outcome == kv.Unknown && len(in.Ops) == 0 && !in.Sloppy && !in.ReadAll
 }
 
-// readFirst makes the planned read, and stores its result in in.PreRead. It returns an error if the write must not go ahead.
+// readFirst makes the planned read, and stores its result in in.PreRead. It returns an error if the write must not go ahead, and may
+// plan another read.
 func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan) error {
 	plan.isDue, plan.hasRead = false, true
 	found, err := wr.readBeforeWrite(ctx, pl, in, plan.query)
@@ -134,7 +117,8 @@ func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, pl
 	if err != nil {
 		return message.NotStarted(err)
 	}
-	return wr.confirmRead(ctx, pl, in, plan.query)
+	confirm := func(ctx context.Context) error { return wr.confirmRead(ctx, pl, in, plan.query) }
+	return wr.copyOrPlanRead(ctx, pl, in, plan, listLargeValues(found.Merged), confirm)
 }
 
 // askForItems returns q as the read of the records that a mutation builds on.
