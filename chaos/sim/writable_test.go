@@ -154,24 +154,41 @@ func TestLoneWriteOutlivesCrashOfHolder(t *testing.T) {
 	})
 }
 
-// TestWriteAwaitsSlowLargeValue needs most of a write's time to send a large value, from a replica that the write cannot do without.
+// TestWriteAwaitsSlowLargeValue needs most of a write's time to send a large value that the write cannot do without.
 func TestWriteAwaitsSlowLargeValue(t *testing.T) {
-	o := coordinator.Options{Timeout: 2 * time.Second}
-	for name, p := range map[string]coordinator.Put{"delayed put": {Options: o}, "overwrite": {Options: o, Overwrite: true}} {
+	const timeout = 2 * time.Second
+	for name, c := range map[string]struct {
+		put                        coordinator.Put
+		isThirdDown, isThirdHolder bool
+	}{
+		"put without the third replica":       {isThirdDown: true},
+		"overwrite without the third replica": {put: coordinator.Put{Overwrite: true}, isThirdDown: true},
+		"put beside a slower holder":          {isThirdHolder: true},
+		"overwrite at w=all":                  {put: coordinator.Put{Overwrite: true, Options: coordinator.Options{W: quorum.All}}},
+	} {
 		t.Run(name, func(t *testing.T) {
 			playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
-				holder, isSlow := s.replicas[0].id, false
+				holder, third, isSlow := s.replicas[0].id, s.replicas[2].id, false
 				s.net.Drops = func(l virtual.Link, m transport.Method) bool {
 					if m == methodValue && !isSlow {
 						isSlow = true
-						s.sched.Schedule(s.sched.Now()+o.Timeout*3/4, "resume", s.net.Stall(virtual.Link{From: holder, To: l.From}))
+						s.sched.Schedule(s.sched.Now()+timeout*3/4, "resume", s.net.Stall(virtual.Link{From: holder, To: l.From}))
+						return false
 					}
-					return l.From == holder || l.To == s.replicas[2].id
+					if l.To == third && c.isThirdHolder { // it is late for the first read
+						return m == methodValue || (m == methodFetch && !isSlow)
+					}
+					isTooLate := m == methodValue && c.isThirdHolder // a second transfer would not end in time
+					return l.From == holder || (l.To == third && c.isThirdDown) || isTooLate
 				}
 				s.putLargeSibling()
-				p.WriteID = s.newID(-2 * time.Second)
-				if s.must(s.put(1, p)); !isSlow {
+				s.wait(100 * time.Millisecond)
+				c.put.Value, c.put.Timeout, c.put.WriteID = []byte("new"), timeout, s.newID(-2*time.Second)
+				if s.must(s.put(1, c.put)); !isSlow {
 					t.Error("the write has not asked for the large value")
+				}
+				if s.net.Drops = nil; c.put.Overwrite {
+					s.expectValues("new")
 				}
 			})
 		})

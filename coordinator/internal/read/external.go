@@ -16,7 +16,7 @@ import (
 
 var (
 	errBadValue = errors.New("the value does not match its checksum")
-	errExcluded = errors.New("it did not send a large value in time")
+	errExcluded = errors.New("it did not send a large value")
 )
 
 // Source is a node from which to fetch a large value that is stored outside its record.
@@ -110,17 +110,12 @@ func (rd *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vc
 	return kv.Blob{Dot: d, Data: data}, err
 }
 
-// ListRemoteHolders returns the nodes that have replied with one of the given versions, unless the node self has that version too.
-func (res *Result) ListRemoteHolders(key kv.Key, dots []vclock.Dot, self kv.NodeID) (holders []kv.NodeID) {
-	for _, d := range dots {
-		_, found, _ := res.findDot(key, d)
-		if slices.ContainsFunc(found.Replies, func(r Reply) bool { return r.From == self && r.Record.Holds(d) }) {
-			continue
-		}
-		for _, r := range found.Replies {
-			if r.Err == nil && r.Record.Holds(d) {
-				holders = append(holders, r.From)
-			}
+// ListHolders returns the nodes that have replied with the version d.
+func (res *Result) ListHolders(key kv.Key, d vclock.Dot) (holders []kv.NodeID) {
+	_, found, _ := res.findDot(key, d)
+	for _, r := range found.Replies {
+		if r.Err == nil && r.Record.Holds(d) {
+			holders = append(holders, r.From)
 		}
 	}
 	return holders

@@ -6,7 +6,8 @@
 //   - request.go validates it ([Writer.Admit]).
 //   - routing.go finds the replica that coordinates it ([Writer.Route]), and hedging.go avoids a slow one.
 //   - coordinate.go lists the steps at that replica ([Writer.Coordinate]).
-//   - preread.go reads other replicas first, if the write depends on them. overwrite.go has the rules for overwrites.
+//   - preread.go reads other replicas first, if the write depends on them. overwrite.go has the rules for overwrites, and
+//     largevalues.go fetches the large values that the read has found.
 //   - local.go applies it in one read-modify-write of the local store.
 //   - assign.go computes the new record. For a mutation, mutator.go does.
 //   - replicate.go sends the record to the other replicas while the local commit runs, waits for w of them, and leaves hints.

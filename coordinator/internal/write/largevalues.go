@@ -21,45 +21,58 @@ import (
 func (wr *Writer) fetchBlobs(
 	ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan, blobs []kv.Blob, dots []vclock.Dot,
 ) ([]kv.Blob, error) {
-	err := wr.copyOrPlanRead(ctx, pl, in, plan, dots, func(ctx context.Context) error {
-		for _, d := range dots {
-			b, err := wr.reader.FetchBlob(ctx, in.Key, in.PreRead, d)
-			if err != nil {
-				return message.NotStarted(err)
-			}
-			blobs = append(blobs, b)
+	for _, d := range dots {
+		var b kv.Blob
+		err := wr.copyOrPlanRead(ctx, pl, in, plan, d, func(ctx context.Context) (err error) {
+			b, err = wr.reader.FetchBlob(ctx, in.Key, in.PreRead, d)
+			return err
+		})
+		if err != nil {
+			return nil, message.NotStarted(err)
 		}
-		return nil
-	})
-	return blobs, err
+		if plan.isDue {
+			break
+		}
+		blobs = append(blobs, b)
+	}
+	return blobs, nil
 }
 
-// listLargeValues returns the dots of the values that are stored outside the record.
-func listLargeValues(r kv.Record) (dots []vclock.Dot) {
-	for _, v := range r.Live {
-		if v.Value.External {
-			dots = append(dots, v.Dot)
+// findRarestLargeValue returns the large value in PreRead that has the fewest holders and is not on the node self, or the zero dot.
+func (in *Request) findRarestLargeValue(self kv.NodeID) (rarest vclock.Dot) {
+	fewest := 0
+	for _, v := range in.PreRead.Merged.Live {
+		if !v.Value.External {
+			continue
+		}
+		if holders := in.PreRead.ListHolders(in.Key, v.Dot); !slices.Contains(holders, self) && (rarest.IsZero() || len(holders) < fewest) {
+			rarest, fewest = v.Dot, len(holders)
 		}
 	}
-	return dots
+	return rarest
 }
 
-// copyOrPlanRead runs transfer, which copies the large values with the given dots. If their holders are lost or too slow, it plans a read
-// without those nodes instead, and returns nil.
+// mayExcludeHolders reports whether a write can succeed if its read leaves out replicas. It cannot if it needs all of them, or must
+// learn from them whether it was applied before or whether its key has expired.
+func (in *Request) mayExcludeHolders(plan *readPlan) bool {
+	needsAll := in.W.Overlaps(quorum.One, in.N) && !in.W.ByZone() && !in.Sloppy
+	confirmsExpiry := len(in.Ops) > 0 && in.renewalQuorums != nil
+	return plan.hasRead && in.order == (leaderless{}) && !needsAll && plan.refusal == nil && !confirmsExpiry
+}
+
+// copyOrPlanRead runs transfer, which copies the large value d unless d is zero. If that fails and the value's holders are disconnected
+// or too slow, it plans a read without them and returns nil. An error with another cause then recurs after that read.
 func (wr *Writer) copyOrPlanRead(
-	ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan, dots []vclock.Dot, transfer func(context.Context) error,
+	ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan, d vclock.Dot, transfer func(context.Context) error,
 ) error {
-	if len(dots) == 0 || !plan.hasRead || in.order != (leaderless{}) {
+	if d.IsZero() || !in.mayExcludeHolders(plan) {
 		return transfer(ctx)
 	}
-	holders := in.PreRead.ListRemoteHolders(in.Key, dots, wr.pool.Self)
-	if len(holders) == 0 {
-		return transfer(ctx)
-	}
+	holders := slices.DeleteFunc(in.PreRead.ListHolders(in.Key, d), func(id kv.NodeID) bool { return id == wr.pool.Self })
 	without := plan.query
 	without.Excluded = slices.Concat(without.Excluded, holders)
-	isAbandoned, err := wr.hedgeTransfer(ctx, pl, *in, without, transfer)
-	if !isAbandoned {
+	isCanceled, err := wr.hedgeTransfer(ctx, pl, *in, without, d, transfer)
+	if !isCanceled {
 		holders = slices.DeleteFunc(holders, wr.pool.Replicas.Connected)
 	}
 	if err == nil || ctx.Err() != nil || len(holders) == 0 {
@@ -69,11 +82,15 @@ func (wr *Writer) copyOrPlanRead(
 	return nil
 }
 
-// hedgeTransfer runs transfer, and after half of the remaining time also tries the read q, which does without the transfer's sources. A
-// slow link looks like a lost node, so only the success of that read cancels the transfer.
+// hedgeTransfer runs transfer, and after half of the remaining time also tries the read q. A slow link looks like a lost node, so the
+// transfer is canceled only if that read succeeds without finding d, which shows that the write can do without the value.
 func (wr *Writer) hedgeTransfer(
-	ctx context.Context, pl quorum.Plan, in Request, q read.Request, transfer func(context.Context) error,
-) (isAbandoned bool, err error) {
+	ctx context.Context, pl quorum.Plan, in Request, q read.Request, d vclock.Dot, transfer func(context.Context) error,
+) (isCanceled bool, err error) {
+	if q.ItemQuery != nil {
+		items := *q.ItemQuery // each read sets its clock, and the transfer may read too
+		q.ItemQuery = &items
+	}
 	var hedge sync.WaitGroup
 	defer hedge.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -82,7 +99,7 @@ func (wr *Writer) hedgeTransfer(
 		if deadline, ok := ctx.Deadline(); !ok || wr.pool.Sleep(ctx, time.Until(deadline)/2) != nil {
 			return
 		}
-		if _, err := wr.readBeforeWrite(ctx, pl, &in, q); err == nil {
+		if found, err := wr.readBeforeWrite(ctx, pl, &in, q); err == nil && len(found.ListHolders(in.Key, d)) == 0 {
 			cancel()
 		}
 	})

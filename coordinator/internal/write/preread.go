@@ -118,7 +118,7 @@ func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, pl
 		return message.NotStarted(err)
 	}
 	confirm := func(ctx context.Context) error { return wr.confirmRead(ctx, pl, in, plan.query) }
-	return wr.copyOrPlanRead(ctx, pl, in, plan, listLargeValues(found.Merged), confirm)
+	return wr.copyOrPlanRead(ctx, pl, in, plan, in.findRarestLargeValue(wr.pool.Self), confirm)
 }
 
 // askForItems returns q as the read of the records that a mutation builds on.
