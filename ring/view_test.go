@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/starling-kv/starling/internal/base/wire"
+	"github.com/starling-kv/starling/kv"
 )
 
 // testLayouts returns count layouts of one cluster. Each is a child of the one before it, except that the
@@ -157,6 +158,22 @@ func TestOverrules(t *testing.T) {
 	} {
 		if got := tc.v.Overrules(tc.old); got != tc.want {
 			t.Errorf("%s: Overrules = %t, want %t", name, got, tc.want)
+		}
+	}
+}
+
+func TestReconcileGivesUpOverruledView(t *testing.T) {
+	layouts := testLayouts(t, 3)
+	initial := must(t, View{}.With, layouts[0])
+	withdrawn := must(t, initial.Withdraw, layouts[1])
+	completed := must(t, must(t, initial.With, layouts[1]).Retire, layouts[0].Hash())
+	from := initial.Members()[0].ID
+	for name, self := range map[string]kv.NodeID{"member": initial.Members()[1].ID, "non-member": 1 << 40} {
+		if got, err := (Prospect{}).Reconcile(withdrawn, completed, self, from); err != nil || !sameView(got, completed) {
+			t.Errorf("a %s that knows the withdrawal does not take the completed view: %v", name, err)
+		}
+		if got, err := (Prospect{}).Reconcile(completed, withdrawn, self, from); !errors.Is(err, ErrOverruled) || !sameView(got, completed) {
+			t.Errorf("a %s that has completed the change does not reject the withdrawal: %v", name, err)
 		}
 	}
 }

@@ -5,11 +5,13 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/link/setup"
 	"github.com/starling-kv/starling/internal/rebalance"
+	"github.com/starling-kv/starling/node/transport"
 )
 
 // playClone starts a cluster and its clone during an outage. Their heartbeats then arrive in step. If the peer's heartbeats reach
@@ -154,6 +156,15 @@ func removeOne(_ *linkRun, c *linkedCluster, owners []*machine) {
 func removeTwo(_ *linkRun, c *linkedCluster, owners []*machine) {
 	c.destroyNodes(owners[:2]...)
 	c.requestChange(rebalance.KindRemove, owners[:2]...)
+}
+
+// removeDuringSlowReview keeps the nodes from counting the lost replicas for longer than the rest of the removal takes.
+func removeDuringSlowReview(r *linkRun, c *linkedCluster, owners []*machine) {
+	const methodLinkSetup transport.Method = 165
+	c.net.Drops = func(_ virtual.Link, m transport.Method) bool { return m == methodLinkSetup }
+	removeTwo(r, c, owners)
+	r.wait(retryTime)
+	c.net.Drops = nil
 }
 
 // removeDuringOffer lets the stale replica offer its value before the removal. The reply arrives as the old layout is retired.

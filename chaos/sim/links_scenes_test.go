@@ -46,6 +46,7 @@ func TestLinkScenes(t *testing.T) {
 		"slow line": playSlowLine, "slow value": playSlowValue, "stale tickets": playStaleTickets, "join offers": playJoinOffers,
 		"only copy": playOnlyCopy, "takeover": playTakeover, "replaced peer": playReplacedPeer,
 
+		"lost during a slow review":   playStaleSurvivor(removeDuringSlowReview, true),
 		"disk wiped during a merge":   playWipeDuringMerge,
 		"disks with damaged logs":     playStaleSurvivor(crashAllWith(plan.PowerCut, engine.LogDamaged), true),
 		"disks with unexplained gaps": playStaleSurvivor(crashAllWith(plan.Kill, engine.LogGap), true),

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/transport"
 )
 
 func (s *renewalScene) expectValueCount(at *machine, want int, when string) {
@@ -46,26 +47,27 @@ func TestDefaultTTLYieldsToMissedValue(t *testing.T) {
 	}
 }
 
-// A node forwards a write to a paused replica, and then to another. The first applies it late, and cannot reach the others.
+// A replica pauses just as a write is forwarded to it, so the write goes to another. The first applies it late, and cannot reach the others.
 func TestForwardedAttemptsExpireTogether(t *testing.T) {
-	for late := range 3 { // the forwarding node orders the replicas by their latency
-		playRenewalScene(t, bucket.Change{Policy: bucket.LWW}, func(s *renewalScene) {
-			s.wait(stepGap)
-			paused := s.replicas[late]
-			forwarder := s.machines[slices.IndexFunc(s.machines, func(m *machine) bool { return !slices.Contains(s.replicas, m) })]
-			for _, m := range without(s.replicas, paused) {
-				s.net.Cut(virtual.Link{From: m.id, To: paused.id}, virtual.Link{From: paused.id, To: m.id})
+	playRenewalScene(t, bucket.Change{Policy: bucket.LWW}, func(s *renewalScene) {
+		s.wait(stepGap)
+		forwarder := s.machines[slices.IndexFunc(s.machines, func(m *machine) bool { return !slices.Contains(s.replicas, m) })]
+		late := -1
+		s.net.Drops = func(l virtual.Link, m transport.Method) bool {
+			if m == methodForward && late < 0 {
+				late = slices.IndexFunc(s.replicas, func(r *machine) bool { return r.id == l.To })
+				for _, other := range without(s.replicas, s.replicas[late]) {
+					s.net.Cut(virtual.Link{From: other.id, To: l.To}, virtual.Link{From: l.To, To: other.id})
+				}
+				s.net.Pause(l.To, stepGap)
 			}
-			s.net.Pause(paused.id, stepGap)
-			s.must(s.callCoordinator(forwarder, func(ctx context.Context, c *coordinator.Coordinator) error {
-				_, err := c.Put(ctx, coordinator.Put{Options: coordinator.Options{W: quorum.One}, Key: s.subject, Value: []byte("7"), TTL: renewalTTL})
-				return err
-			}))
-			s.must(s.mutate((late+1)%3, quorum.Quorum, addTo(kv.Item{}, 1)))
-			s.wait(renewalTTL)
-			s.expectValueCount(forwarder, 0, "after the TTL")
-		})
-	}
+			return false
+		}
+		s.must(s.putThrough(forwarder, coordinator.Put{Options: coordinator.Options{W: quorum.One}, Value: []byte("7"), TTL: renewalTTL}))
+		s.must(s.mutate((late+1)%3, quorum.Quorum, addTo(kv.Item{}, 1)))
+		s.wait(renewalTTL)
+		s.expectValueCount(forwarder, 0, "after the TTL")
+	})
 }
 
 // A client's first attempt reaches a replica after the retry, which that replica has missed, has expired.

@@ -88,7 +88,7 @@ func TestLateWriteOnSlowLinks(t *testing.T) {
 	})
 }
 
-const methodFetch, methodValue transport.Method = 1, 3
+const methodFetch, methodValue, methodForward transport.Method = 1, 3, 4
 
 // putLargeSibling gives the first replica two values, of which one is large. It returns the context of the other.
 func (s *overwriteScene) putLargeSibling() (done coordinator.PutResult) {

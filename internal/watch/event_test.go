@@ -5,6 +5,7 @@ import (
 	"strconv"
 	"testing"
 
+	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -30,6 +31,27 @@ func TestGroupByKey(t *testing.T) {
 	}
 	if ann := got[1]; len(ann.records) != 1 || ann.at != 3 || len(ann.digests) != 2 {
 		t.Errorf("%+v: want both reports merged", ann)
+	}
+}
+
+// A lone expiry may belong to a collection whose items have yet to arrive. One that has replaced something proves a delete.
+func TestExpiryThatReplacedTombstoneShowsDelete(t *testing.T) {
+	by := func(actor vclock.Actor) kv.Author {
+		return kv.Author{N: 3, Stamp: 5, Session: 1, Mint: func() vclock.Actor { return actor }}
+	}
+	deleted, _ := kv.Record{}.Emptied(by(1))
+	for name, c := range map[string]struct {
+		before kv.Record
+		want   bool
+	}{
+		"nothing":                       {kv.Record{}, false},
+		"a tombstone of its own actor":  {deleted, true},
+		"a tombstone from another node": {kv.Record{}.Merge(deleted), true},
+	} {
+		own, _ := c.before.Expire(1<<41, by(2))
+		if got := showsDelete(&coordinator.Absence{Own: own}); got != c.want {
+			t.Errorf("the expiry has replaced %s: showsDelete = %t, want %t", name, got, c.want)
+		}
 	}
 }
 

@@ -106,7 +106,7 @@ func layoutBugs() []plantedBug {
 			file: "ring/withdrawal.go",
 			old:  "(!isMember || !p.maySplit",
 			new:  "(isMember && !p.maySplit",
-			pkg:  "./chaos/sim", test: "TestWatchedRegressionSeeds",
+			pkg:  "./ring", test: "TestReconcileGivesUpOverruledView",
 		},
 		{
 			name: "a member merges an overruled view", breaks: "an old layout stays active until all replicas have caught up",

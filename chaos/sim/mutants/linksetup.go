@@ -99,7 +99,7 @@ func linkPauseSceneBugs() []plantedBug {
 	}
 	return []plantedBug{
 		plant("ignores removed replicas", linkKeepsDeleted, "lost_both_ways", edit{linkSetupDir + "pause.go", "m.cfg.Cluster.ListGone()", "nil"}),
-		plant("lets a layout retire unreviewed", linkKeepsDeleted, "lost_by_removal",
+		plant("lets a layout retire unreviewed", linkKeepsDeleted, "lost_during_a_slow_review",
 			edit{"node/core/rebalance.go", "l.linkSetup.HasReviewedChange(ahead)", "true"}),
 		plant("lets n change unreviewed", linkKeepsDeleted, "lost_while_n_rises",
 			edit{"internal/bucket/migration/migration.go", "m.cfg.ReviewReplicas(ctx, name)", "error(nil)"}),

@@ -11,7 +11,7 @@ func watchBugs() []plantedBug {
 		},
 		{
 			name: "an expiry hides a concurrent delete", breaks: "a watcher is notified of every delete",
-			pkg: "./chaos/sim", test: "TestMixedRegressionSeeds",
+			pkg: "./internal/watch", test: "TestExpiryThatReplacedTombstoneShowsDelete",
 			file: "internal/watch/event.go",
 			old:  "return hasReplaced && r.Home == nil",
 			new:  "return false && hasReplaced && r.Home == nil",
