@@ -26,7 +26,8 @@ func segmentBugs() []plantedBug {
 			new:  "previous.known || s.known",
 		},
 		{
-			name: "a segment ignores writes", breaks: "replicas converge",
+			name: "a segment ignores writes", breaks: exact,
+			pkg: "./node/storage", test: "TestSegmentsMatchScans",
 			file: "node/storage/step.go",
 			old:  "r.noteSegmentChange(x)",
 			new:  "",
