@@ -369,7 +369,8 @@ func playCollectedExpiry(r *linkRun) {
 	offer.deliver(0, 0)
 }
 
-// playFastCluster deletes a value from a cluster whose clock is ahead, as soon as it arrives.
+// playFastCluster deletes a value from a cluster whose clock is ahead, as soon as it arrives. A delete with a majority removes the value
+// whatever its timestamp, so the scene also checks the timestamp, on which other deletes depend.
 func playFastCluster(r *linkRun) {
 	r.policy = bucket.LWW
 	a, b := r.addCluster(1, 1, 40*time.Second), r.addCluster(1, 1, 0)
@@ -377,6 +378,9 @@ func playFastCluster(r *linkRun) {
 	x := r.runOp(a, linkedOp{})
 	a.injectFault(plan.Fault{Kind: plan.Kill})() // a scan leaves the waiting to the receiver
 	r.awaitValue(b, x)
+	if ahead := time.Until(b.mergeDisks()[linkedValue].LatestStamp().Time()); ahead > 0 {
+		r.failf("%s shows a value whose timestamp is %v ahead of its clock", b.name, ahead)
+	}
 	r.runOp(b, linkedOp{isDelete: true, overwrite: true})
 }
 

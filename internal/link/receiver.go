@@ -124,8 +124,8 @@ func (l *sender) receiveRecords(ctx context.Context, req *Request, records []kv.
 	return reply, err
 }
 
-// awaitTimestamp waits until this node's clock has passed the latest timestamp of a batch. A last-write-wins delete spares values
-// with a later timestamp than its own. If a value arrived from the future, a client could read it and delete it, and it would stay.
+// awaitTimestamp waits until this node's clock has passed the latest timestamp of a batch. A delete below a majority may spare
+// values with a later timestamp than its own. If a value arrived from the future, a client could read it and delete it, and it would stay.
 func (s *Service) awaitTimestamp(ctx context.Context, latest kv.HLC) error {
 	wait := latest.Time().Add(time.Millisecond).Sub(s.cfg.Clock.Time()) // rule clock-wait
 	if wait > 0 && s.cfg.OnResume != nil {
