@@ -47,7 +47,8 @@ func TestDefaultTTLYieldsToMissedValue(t *testing.T) {
 	}
 }
 
-// A replica pauses just as a write is forwarded to it, so the write goes to another. The first applies it late, and cannot reach the others.
+// A replica pauses just as a write is forwarded to it, so the write goes to another. The first applies it late, and cannot reach the
+// others.
 func TestForwardedAttemptsExpireTogether(t *testing.T) {
 	playRenewalScene(t, bucket.Change{Policy: bucket.LWW}, func(s *renewalScene) {
 		s.wait(stepGap)
