@@ -336,14 +336,16 @@ func TestCleanupFollowsTheBudget(t *testing.T) {
 	for _, hasClients := range []bool{false, true} {
 		withCleaner(t, 12_000, func(w *fakeCluster, h *Cleaner) {
 			least, most := work, work
-			if hasClients {
-				h.Budget, least, most = w.overloaded, 4*work, 8*work
-			}
 			var starts []time.Time
-			w.before = func() {
-				w.update(func() { starts = append(starts, time.Now()) })
-				time.Sleep(work)
-			}
+			w.update(func() {
+				if hasClients {
+					h.Budget, least, most = w.overloaded, 4*work, 8*work
+				}
+				w.before = func() {
+					w.update(func() { starts = append(starts, time.Now()) })
+					time.Sleep(work)
+				}
+			})
 			time.Sleep(time.Minute)
 			defer w.lock()()
 			if gap := starts[1].Sub(starts[0]); gap < least || gap > most {
