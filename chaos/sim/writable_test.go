@@ -88,7 +88,7 @@ func TestLateWriteOnSlowLinks(t *testing.T) {
 	})
 }
 
-const methodFetch, methodValue, methodForward transport.Method = 1, 3, 4
+const methodFetch, methodValue, methodForward, methodPull transport.Method = 1, 3, 4, 5
 
 // putLargeSibling gives the first replica two values, of which one is large. It returns the context of the other.
 func (s *overwriteScene) putLargeSibling() (done coordinator.PutResult) {
@@ -193,6 +193,34 @@ func TestWriteAwaitsSlowLargeValue(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestIncrementAwaitsSlowRenewal gives the holder of a slow large value the only copy of a renewal. Without that replica, the key
+// seems to have expired, which an increment at w=1 cannot confirm.
+func TestIncrementAwaitsSlowRenewal(t *testing.T) {
+	const timeout = 2 * time.Second
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		expire := coordinator.Op{Verb: coordinator.VerbExpire, Ends: time.Now().Add(renewalTTL).UnixMilli()}
+		s.must(s.mutate(0, quorum.All, addTo(hashField(0), 100), expire))
+		holder, isSlow := s.replicas[0].id, false
+		s.net.Drops = func(l virtual.Link, m transport.Method) bool {
+			if m == methodValue && !isSlow {
+				isSlow = true
+				s.sched.Schedule(s.sched.Now()+timeout*3/4, "resume", s.net.Stall(virtual.Link{From: holder, To: l.From}))
+			}
+			return l.From == holder || m == methodPull
+		}
+		s.must(s.mutate(0, quorum.One, coordinator.Op{Verb: coordinator.VerbExpire}))
+		s.putLargeSibling()
+		s.wait(2 * renewalTTL)
+		expire.Ends = time.Now().Add(time.Hour).UnixMilli() // this changes the key's own record, which refers to the large value
+		o := coordinator.Options{W: quorum.One, Timeout: timeout}
+		if s.must(s.put(1, coordinator.Put{Ops: []coordinator.Op{addTo(hashField(0), 1), expire}, Options: o})); !isSlow {
+			t.Error("the write has not asked for the large value")
+		}
+		s.net.Drops = nil
+		s.expectCounter(hashField(0), "101")
+	})
 }
 
 // TestFallbackReplacesDeadReplica leaves one fallback node and one replica, which pauses.

@@ -39,6 +39,13 @@ func overwriteBugs() []plantedBug {
 			new:  "len(found.ListHolders(in.Key, d)) >= 0",
 		},
 		{
+			name: "a mutation leaves out the slow holder of a renewal", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestIncrementAwaitsSlowRenewal",
+			file: "coordinator/internal/write/largevalues.go",
+			old:  "mustConfirmExpiry := len",
+			new:  "mustConfirmExpiry := false && len",
+		},
+		{
 			name: "an overwrite at w=all leaves a slow large value", breaks: replacesAcknowledged,
 			pkg: "./chaos/sim", test: "TestWriteAwaitsSlowLargeValue",
 			file: "coordinator/internal/write/largevalues.go",

@@ -83,7 +83,7 @@ func (wr *Writer) copyOrPlanRead(
 }
 
 // hedgeTransfer runs transfer, and after half of the remaining time also tries the read q. A slow link looks like a lost node, so the
-// transfer is canceled only if that read succeeds without finding d, which shows that the write can do without the value.
+// transfer is canceled only if that read shows that the write can do without the value d.
 func (wr *Writer) hedgeTransfer(
 	ctx context.Context, pl quorum.Plan, in Request, q read.Request, d vclock.Dot, transfer func(context.Context) error,
 ) (isCanceled bool, err error) {
@@ -91,6 +91,7 @@ func (wr *Writer) hedgeTransfer(
 		items := *q.ItemQuery // each read sets its clock, and the transfer may read too
 		q.ItemQuery = &items
 	}
+	q.CountSelf = 0 // the key's expiry may be in the local record alone
 	var hedge sync.WaitGroup
 	defer hedge.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -99,10 +100,17 @@ func (wr *Writer) hedgeTransfer(
 		if deadline, ok := ctx.Deadline(); !ok || wr.pool.Sleep(ctx, time.Until(deadline)/2) != nil {
 			return
 		}
-		if found, err := wr.readBeforeWrite(ctx, pl, &in, q); err == nil && len(found.ListHolders(in.Key, d)) == 0 {
+		if found, err := wr.readBeforeWrite(ctx, pl, &in, q); err == nil && in.canDoWithout(d, &found, wr.pool.Clock.Now()) {
 			cancel()
 		}
 	})
 	err = transfer(ctx)
 	return ctx.Err() != nil, err
+}
+
+// canDoWithout reports whether a write can build on found, a read that has left out the holders of the large value d. It cannot if
+// another replica has that value too. Nor can a mutation of a key that seems to have expired, because the holders may have renewed it.
+func (in *Request) canDoWithout(d vclock.Dot, found *read.Result, now kv.HLC) bool {
+	mustConfirmExpiry := len(in.Ops) > 0 && found.Merged.HasUnrecordedExpiry(now)
+	return len(found.ListHolders(in.Key, d)) == 0 && !mustConfirmExpiry
 }
