@@ -223,6 +223,35 @@ func TestIncrementAwaitsSlowRenewal(t *testing.T) {
 	})
 }
 
+// TestRetryAwaitsSlowHolderOfItsID repeats a delete that only the holder of a slow large value has acknowledged. Without that replica,
+// the delete would look new, and remove the later value.
+func TestRetryAwaitsSlowHolderOfItsID(t *testing.T) {
+	const timeout = 2 * time.Second
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		holder, isSlow := s.replicas[0].id, false
+		s.net.Drops = func(l virtual.Link, m transport.Method) bool {
+			if m == methodValue && !isSlow {
+				isSlow = true
+				s.sched.Schedule(s.sched.Now()+timeout*3/4, "resume", s.net.Stall(virtual.Link{From: holder, To: l.From}))
+			}
+			return l.From == holder || m == methodPull
+		}
+		o := coordinator.Options{W: quorum.One, Timeout: timeout}
+		removal := coordinator.Put{Tombstone: true, Overwrite: true, WriteID: s.newID(0), Options: o}
+		s.must(s.put(0, removal))
+		s.putLargeSibling()
+		s.wait(stepGap)
+		s.must(s.put(1, coordinator.Put{Value: []byte("later"), Options: o}))
+		if s.must(s.put(1, removal)); !isSlow {
+			t.Error("the write has not asked for the large value")
+		}
+		s.net.Drops = nil
+		if !slices.Contains(s.readValues(1), "later") {
+			t.Error("the retry has removed a later value")
+		}
+	})
+}
+
 // TestFallbackReplacesDeadReplica leaves one fallback node and one replica, which pauses.
 func TestFallbackReplacesDeadReplica(t *testing.T) {
 	for live := range 3 {

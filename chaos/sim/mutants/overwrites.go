@@ -46,6 +46,13 @@ func overwriteBugs() []plantedBug {
 			new:  "mustConfirmExpiry := false && len",
 		},
 		{
+			name: "a retry leaves out the slow holder of its id", breaks: sparesLater,
+			pkg: "./chaos/sim", test: "TestRetryAwaitsSlowHolderOfItsID",
+			file: "coordinator/internal/write/largevalues.go",
+			old:  " && !in.isMinorityRetry()",
+			new:  "",
+		},
+		{
 			name: "an overwrite at w=all leaves a slow large value", breaks: replacesAcknowledged,
 			pkg: "./chaos/sim", test: "TestWriteAwaitsSlowLargeValue",
 			file: "coordinator/internal/write/largevalues.go",

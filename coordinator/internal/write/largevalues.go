@@ -57,7 +57,18 @@ func (in *Request) findRarestLargeValue(self kv.NodeID) (rarest vclock.Dot) {
 func (in *Request) mayExcludeHolders(plan *readPlan) bool {
 	needsAll := in.W.Overlaps(quorum.One, in.N) && !in.W.ByZone() && !in.Sloppy
 	confirmsExpiry := len(in.Ops) > 0 && in.renewalQuorums != nil
-	return plan.hasRead && in.order == (leaderless{}) && !needsAll && plan.refusal == nil && !confirmsExpiry
+	return plan.hasRead && in.order == (leaderless{}) && !needsAll && plan.refusal == nil && !confirmsExpiry && !in.isMinorityRetry()
+}
+
+// isMinorityRetry reports whether PreRead has an earlier attempt of a write below a majority. Another read may miss that attempt
+// although it was acknowledged, and the write would then be applied twice.
+func (in *Request) isMinorityRetry() bool {
+	for i := range len(in.PreRead.Items) + 1 {
+		if len(in.PreRead.RecordAt(i).Merged.Attempts(in.WriteID)) > 0 {
+			return !in.needsMajority()
+		}
+	}
+	return false
 }
 
 // copyOrPlanRead runs transfer, which copies the large value d unless d is zero. If that fails and the value's holders are disconnected
