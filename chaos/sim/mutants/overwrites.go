@@ -18,62 +18,6 @@ func overwriteBugs() []plantedBug {
 			new:  "q = q.BestEffort()",
 		},
 		{
-			name: "a write waits for a large value until its deadline", breaks: staysWritable,
-			pkg: "./chaos/sim", test: "TestWriteOutlivesHolderOfLargeValue",
-			file: "coordinator/internal/write/largevalues.go",
-			old:  "time.Until(deadline)/2",
-			new:  "time.Until(deadline)",
-		},
-		{
-			name: "a write gives up a slow large value that it cannot do without", breaks: staysWritable,
-			pkg: "./chaos/sim", test: "TestWriteAwaitsSlowLargeValue",
-			file: "coordinator/internal/write/largevalues.go",
-			old:  "if found, err := wr.readBeforeWrite(ctx, pl, &in, q); err",
-			new:  "if found, err := (read.Result{}), ctx.Err(); err",
-		},
-		{
-			name: "a write starts over with another holder of a slow large value", breaks: staysWritable,
-			pkg: "./chaos/sim", test: "TestWriteAwaitsSlowLargeValue",
-			file: "coordinator/internal/write/largevalues.go",
-			old:  "len(found.ListHolders(in.Key, d)) == 0",
-			new:  "len(found.ListHolders(in.Key, d)) >= 0",
-		},
-		{
-			name: "a mutation leaves out the slow holder of a renewal", breaks: staysWritable,
-			pkg: "./chaos/sim", test: "TestIncrementAwaitsSlowRenewal",
-			file: "coordinator/internal/write/largevalues.go",
-			old:  "mustConfirmExpiry := len",
-			new:  "mustConfirmExpiry := false && len",
-		},
-		{
-			name: "a retry leaves out the slow holder of its id", breaks: sparesLater,
-			pkg: "./chaos/sim", test: "TestRetryAwaitsSlowHolderOfItsID",
-			file: "coordinator/internal/write/largevalues.go",
-			old:  " && !in.isMinorityRetry()",
-			new:  "",
-		},
-		{
-			name: "an overwrite at w=all leaves a slow large value", breaks: replacesAcknowledged,
-			pkg: "./chaos/sim", test: "TestWriteAwaitsSlowLargeValue",
-			file: "coordinator/internal/write/largevalues.go",
-			old:  "needsAll := in.W",
-			new:  "needsAll := false && in.W",
-		},
-		{
-			name: "a write fails with the holder of a large value", breaks: staysWritable,
-			pkg: "./chaos/sim", test: "TestLoneWriteOutlivesCrashOfHolder",
-			file: "coordinator/internal/write/largevalues.go",
-			old:  "holders = slices.DeleteFunc(holders, wr.pool.Replicas.Connected)",
-			new:  "holders = holders[:0]",
-		},
-		{
-			name: "a write-back cannot do without a large value that was read", breaks: staysWritable,
-			pkg: "./chaos/sim", test: "TestWriteOutlivesHolderOfLargeValue",
-			file: "coordinator/internal/write/preread.go",
-			old:  "in.findRarestLargeValue(wr.pool.Self), confirm",
-			new:  "kv.Version{}.Dot, confirm",
-		},
-		{
 			name: "an overwrite reads first only under last write wins", breaks: replacesAcknowledged,
 			pkg: "./chaos/sim", test: "TestOverwriteReplacesMissedWrites",
 			file: "coordinator/internal/write/preread.go",
@@ -163,6 +107,69 @@ func overwriteBugs() []plantedBug {
 			file: "coordinator/internal/write/overwrite.go",
 			old:  "return in.mayBeOlderThan(overtakingTime, now) &&",
 			new:  "return false &&",
+		},
+	}
+}
+
+// largeValueBugs lists bugs in how a write does without the holder of a large value.
+func largeValueBugs() []plantedBug {
+	const largeValues = "coordinator/internal/write/largevalues.go"
+	return []plantedBug{
+		{
+			name: "a write waits for a large value until its deadline", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestWriteOutlivesHolderOfLargeValue",
+			file: largeValues,
+			old:  "time.Until(deadline)/2",
+			new:  "time.Until(deadline)",
+		},
+		{
+			name: "a write gives up a slow large value that it cannot do without", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestWriteAwaitsSlowLargeValue",
+			file: largeValues,
+			old:  "if found, err := wr.readBeforeWrite(ctx, pl, &in, q); err",
+			new:  "if found, err := (read.Result{}), ctx.Err(); err",
+		},
+		{
+			name: "a write starts over with another holder of a slow large value", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestWriteAwaitsSlowLargeValue",
+			file: largeValues,
+			old:  "len(found.ListHolders(in.Key, d)) == 0",
+			new:  "len(found.ListHolders(in.Key, d)) >= 0",
+		},
+		{
+			name: "a mutation leaves out the slow holder of a renewal", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestIncrementAwaitsSlowRenewal",
+			file: largeValues,
+			old:  "mustConfirmExpiry := len",
+			new:  "mustConfirmExpiry := false && len",
+		},
+		{
+			name: "a retry leaves out the slow holder of its id", breaks: sparesLater,
+			pkg: "./chaos/sim", test: "TestRetryAwaitsSlowHolderOfItsID",
+			file: largeValues,
+			old:  " && !in.isMinorityRetry()",
+			new:  "",
+		},
+		{
+			name: "an overwrite at w=all leaves a slow large value", breaks: replacesAcknowledged,
+			pkg: "./chaos/sim", test: "TestWriteAwaitsSlowLargeValue",
+			file: largeValues,
+			old:  "needsAll := in.W",
+			new:  "needsAll := false && in.W",
+		},
+		{
+			name: "a write fails with the holder of a large value", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestLoneWriteOutlivesCrashOfHolder",
+			file: largeValues,
+			old:  "holders = slices.DeleteFunc(holders, wr.pool.Replicas.Connected)",
+			new:  "holders = holders[:0]",
+		},
+		{
+			name: "a write-back cannot do without a large value that was read", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestWriteOutlivesHolderOfLargeValue",
+			file: "coordinator/internal/write/preread.go",
+			old:  "in.findRarestLargeValue(wr.pool.Self), confirm",
+			new:  "kv.Version{}.Dot, confirm",
 		},
 	}
 }
