@@ -16,7 +16,7 @@ import (
 
 // recordedReleases maps releases to the commits in the names of their archives, which [recordRelease] wrote. A test in
 // package badgerengine checks the records in these archives individually.
-var recordedReleases = map[string]string{"0.4": "40677aa", "0.5": "b9f13c7", "0.6": "20171f0"}
+var recordedReleases = map[string]string{"0.4": "40677aa", "0.5": "b9f13c7", "0.6": "20171f0", "0.7": "c5788b8"}
 
 // unpackRelease returns a cluster that is not running yet, and whose directory holds the archive of the given commit.
 func unpackRelease(t *testing.T, commit string, nodes int, files ...string) *clustertest.Cluster {

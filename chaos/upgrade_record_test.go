@@ -4,6 +4,7 @@ package chaos
 
 import (
 	"flag"
+	"math/rand/v2"
 	"net/http"
 	"os"
 	"os/exec"
@@ -12,10 +13,13 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -53,14 +57,16 @@ func recordRelease(t *testing.T, archive string) {
 	}
 	s.MustCLI(nodes[0].URL, "bucket", "set", ordersBucket, "--reap-after=2h", "--replicas-only", "--quota=1GB")
 	writeCompressedOrders(nodes, 0)
+	writeCrossedRetries(web, nodes)
 	site := &standbySite{Cluster: s, nodes: nodes}
 	site.runCommand("token create --role read --label checkout")
 	site.runCommand("put plain/deleted outdated") // a restore point must remove this value from the follower's backup
 	stopFollower := site.startFollower(s.DataDir(pointsDir) + " --every=1s --with-tokens")
 	clustertest.Await(t, "the follower has a backup", func() bool { return hasOutdatedValue(s) })
 	writeSampleData(web, nodes[0])
+	site.runCommand("bucket set " + queueBucket + " --quota=1GB") // its saved totals include collections and future expiries
 	stopFollower(os.Interrupt)
-	site.runCommand("backup create --with-tokens " + s.DataDir(backupDir))
+	site.recordBackup()
 	if err := os.Mkdir(filepath.Join(s.Dir, exportDir), 0o700); err != nil {
 		t.Fatal(err)
 	}
@@ -74,6 +80,37 @@ func recordRelease(t *testing.T, archive string) {
 	interruptCluster(t, nodes[0], nodes[1], nodes[2])
 	mustRun(s, "tar", "--sparse", "--hole-detection=raw", "-czf", archive, "-C", s.Dir,
 		"n1", "n2", "n3", backupDir, pointsDir, exportDir, dumpDir)
+}
+
+// recordBackup takes a backup, and leaves the claim of its ID in the repository, as credentials that cannot delete files do.
+// The claim exists only for a moment, so recordBackup starts over until it has made a hard link to that file.
+func (s *standbySite) recordBackup() {
+	repository, kept := s.DataDir(backupDir), s.DataDir("claim")
+	var claim string
+	clustertest.Await(s.T, "the claim of a backup is kept", func() bool {
+		s.check(os.RemoveAll(repository))
+		var hasEnded atomic.Bool
+		var watcher sync.WaitGroup
+		watcher.Go(func() {
+			for claim == "" && !hasEnded.Load() {
+				if files := listClaims(repository); len(files) > 0 && os.Link(files[0], kept) == nil {
+					claim = files[0]
+				}
+			}
+		})
+		out, err := s.tryCommand("backup create --with-tokens " + repository)
+		hasEnded.Store(true)
+		if watcher.Wait(); err != nil {
+			s.T.Fatalf("backup create: %v\n%s", err, out)
+		}
+		return claim != ""
+	})
+	s.check(os.Rename(kept, claim))
+}
+
+func listClaims(repository string) []string {
+	files, _ := filepath.Glob(filepath.Join(repository, "claims", "*.zst")) // the pattern is valid
+	return files
 }
 
 func (s *standbySite) recordDumps() {
@@ -162,7 +199,38 @@ func writeSampleData(web *rawClient, node *clustertest.Node) {
 			}
 		}
 	}
+	now := time.Now()
+	putAsRetry(web, node, "plain/retried-by-client?w=all", "milk", kv.NewWriteID(now, rand.Uint64))
+	putAsRetry(web, node, "plain/retried-by-node?w=all", "milk", kv.NewForwardingID(now, rand.Uint64))
+	putAsRetry(web, node, "plain/retried-early?w=all", "milk", kv.NewWriteID(now.Add(time.Minute), rand.Uint64))
+	putAsRetry(web, node, queueBucket+"/retried-at-home?overwrite=true", "milk", kv.NewWriteID(now, rand.Uint64))
 	pause(t, 2*time.Second) // the short TTLs pass
+}
+
+// putAsRetry sends a write with an ID but no attempt number. It counts as a retry, and so leaves a marker in the record.
+func putAsRetry(web *rawClient, node *clustertest.Node, target, value string, id kv.WriteID) {
+	web.t.Helper()
+	clustertest.Await(web.t, node.Name+" accepts "+target, func() bool {
+		return web.send(web.t.Context(), node.URL, http.MethodPut, "/kv/"+target, value, id.String()).ok()
+	})
+}
+
+// writeCrossedRetries stores two writes in one order on the first node, and in the opposite order on the others. Each has then replaced
+// the other, so the merged record keeps both, with a marker.
+func writeCrossedRetries(web *rawClient, nodes []*clustertest.Node) {
+	const key = "plain/retried-crosswise"
+	first, second := kv.NewWriteID(time.Now().Add(-time.Millisecond), rand.Uint64), kv.NewWriteID(time.Now(), rand.Uint64)
+	nodes[1].Stop()
+	nodes[2].Stop()
+	putAsRetry(web, nodes[0], key+"?w=1", "milk", first)
+	putAsRetry(web, nodes[0], key+"?w=1&overwrite=true", "eggs", second)
+	nodes[0].Stop()
+	clustertest.StartAll(nodes[1:]...)
+	putAsRetry(web, nodes[1], key+"?w=2", "eggs", second)
+	putAsRetry(web, nodes[1], key+"?w=2&overwrite=true", "milk", first)
+	clustertest.StartAll(nodes[0])
+	awaitStable(nodes)
+	web.awaitAgreement("/kv/" + key + "?")
 }
 
 var owedHints = regexp.MustCompile(`(?m)^starling_hints_owed\S* [1-9]`)

@@ -32,6 +32,7 @@ var layers = []layer{
 	{path: "internal/base/keytable", rank: 0},
 	{path: "internal/base/hugepage", rank: 0},
 	{path: "internal/dev/trials", rank: 0},
+	{path: "internal/dev/releasedata", rank: 0},
 	{path: "internal/dev/sampledata", rank: 0},
 	{path: "internal/dev/docstest", rank: 0},
 	{path: "node/internal/filewatch", rank: 0},

@@ -1,21 +1,20 @@
 package badgerengine
 
 import (
-	"archive/tar"
-	"compress/gzip"
 	"errors"
 	"flag"
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/dev/releasedata"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/datadir"
+	"github.com/starling-kv/starling/vclock"
 )
 
 var writeGolden = flag.String("write-golden", "", "write the golden file for the archive of this release, such as 0.4")
@@ -25,10 +24,11 @@ var writeGolden = flag.String("write-golden", "", "write the golden file for the
 //
 // Since 0.2, the archives hold values, siblings, large values, tombstones, TTLs, counters and collections. Release 0.3
 // adds lists and streams. Since 0.4, an archive is a cluster with blob files, hints, pending writes and a crashed node.
-// Release 0.5 adds compressed values, and 0.6 a link, a quota and an access token.
+// Release 0.5 adds compressed values, and 0.6 a link, a quota and an access token. Release 0.7 adds the saved totals
+// of quotas, which package totals checks, and the markers of retried writes.
 func TestReleasesOpen(t *testing.T) {
 	for release, commit := range map[string]string{
-		"0.1": "4f30ae9", "0.2": "6999e0b", "0.3": "3ea77b2", "0.4": "40677aa", "0.5": "b9f13c7", "0.6": "20171f0",
+		"0.1": "4f30ae9", "0.2": "6999e0b", "0.3": "3ea77b2", "0.4": "40677aa", "0.5": "b9f13c7", "0.6": "20171f0", "0.7": "c5788b8",
 	} {
 		t.Run(release, func(t *testing.T) {
 			name := "testdata/release-" + commit
@@ -49,11 +49,44 @@ func TestReleasesOpen(t *testing.T) {
 	}
 }
 
+// TestRetryMarkersOfRelease07 checks that each kind of retry marker is still read from the version vector, and still applies to
+// the ID of the retried write. The actors are spelled out, because they are part of the disk format.
+func TestRetryMarkersOfRelease07(t *testing.T) {
+	const client, node, early, kept vclock.Actor = 0x7265_7472_6965_6421, 0x7265_7472_6965_6422, 0x7265_7472_6965_6423, 0x7265_7472_6965_6424
+	s := openRecordedStore(t, filepath.Join(releasedata.Unpack(t, "testdata/release-c5788b8.tar.gz"), "n2"), "n2")
+	records := make(map[string]kv.Record)
+	for partition := range uint16(16) {
+		if err := s.ScanPartition(partition, func(k kv.Key, r kv.Record) error {
+			if name, ok := strings.CutPrefix(k.Name, "retried-"); ok {
+				records[name] = r
+			}
+			return nil
+		}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for name, c := range map[string]struct {
+		marker vclock.Actor
+		newID  func(time.Time, func() uint64) kv.WriteID
+	}{"by-client": {client, kv.NewWriteID}, "by-node": {node, kv.NewForwardingID}, "early": {early, kv.NewWriteID}} {
+		r := records[name]
+		appliesAt := func(at time.Time) bool { return r.MayHaveLeaderlessRetry(c.newID(at, func() uint64 { return 1 })) }
+		if at := r.Clock.MarkerTime(c.marker); r.Clock.Counter(c.marker) == 0 || !appliesAt(at) || appliesAt(at.Add(time.Millisecond)) {
+			t.Errorf("%s: the marker in %v does not cover exactly the IDs up to its time", name, r.Clock)
+		}
+	}
+	if r := records["crosswise"]; r.Clock.Counter(kept) == 0 || len(r.Live) != 2 {
+		t.Errorf("writes that replaced each other have %d versions and the clock %v, want two and a marker", len(r.Live), r.Clock)
+	}
+	if r := records["at-home"]; !r.DroppedAnswer(kv.NewWriteID(time.UnixMilli(1), func() uint64 { return uint64(client) })) {
+		t.Error("the record of a linearizable bucket has no marker")
+	}
+}
+
 // dumpArchive lists the contents of an archive's data directories: "data" for a single node, or one for each of three.
 func dumpArchive(t *testing.T, archive string) string {
 	t.Helper()
-	path := t.TempDir()
-	unpackArchive(t, archive, path)
+	path := releasedata.Unpack(t, archive)
 	if _, err := os.Stat(filepath.Join(path, "data")); err == nil {
 		return dumpDirectory(t, filepath.Join(path, "data"), "n1")
 	}
@@ -65,6 +98,13 @@ func dumpArchive(t *testing.T, archive string) string {
 }
 
 func dumpDirectory(t *testing.T, path, node string) string {
+	t.Helper()
+	s := openRecordedStore(t, path, node)
+	return dumpStore(t, s) + dumpHints(t, s)
+}
+
+// openRecordedStore opens the store in a data directory until the test ends.
+func openRecordedStore(t *testing.T, path, node string) *storage.Store {
 	t.Helper()
 	random := uint64(1)
 	draw := func() uint64 { random++; return random }
@@ -80,11 +120,12 @@ func dumpDirectory(t *testing.T, path, node string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got := dumpStore(t, s) + dumpHints(t, s)
-	if err := errors.Join(s.Close(), dir.Close()); err != nil {
-		t.Error(err)
-	}
-	return got
+	t.Cleanup(func() {
+		if err := errors.Join(s.Close(), dir.Close()); err != nil {
+			t.Error(err)
+		}
+	})
+	return s
 }
 
 // dumpHints lists the hints and the fallback records that s keeps for other nodes.
@@ -138,39 +179,4 @@ func dumpStore(t *testing.T, s *storage.Store) string {
 		}
 	}
 	return b.String()
-}
-
-// unpackArchive extracts a .tar.gz archive of small files into the directory to.
-func unpackArchive(t *testing.T, archive, to string) {
-	t.Helper()
-	f, err := os.Open(archive)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer f.Close()
-	z, err := gzip.NewReader(f)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for files := tar.NewReader(z); ; {
-		h, err := files.Next()
-		if errors.Is(err, io.EOF) {
-			return
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
-		path := filepath.Join(to, filepath.Clean("/"+h.Name))
-		if h.Typeflag == tar.TypeDir {
-			err = os.MkdirAll(path, 0o700)
-		} else {
-			var b []byte
-			if b, err = io.ReadAll(files); err == nil {
-				err = os.WriteFile(path, b, 0o600)
-			}
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
 }
