@@ -39,7 +39,7 @@ func TestUpgradeRollbackByDoctor(t *testing.T) {
 	previous, model := findPreviousRelease(t), make(bucketModel)
 	east := &linkSite{standbySite: newStandbySite(t, founders, longTimeout, "--partitions=16"), name: "east"}
 	for _, n := range east.nodes {
-		east.writeConfig(n, fmt.Sprintf("redis-mode = 'standalone'\nredis-sentinel = %q\n  'trace-export-rate'=100\n", n.SentinelAddress()))
+		east.writeConfig(n, fmt.Sprintf("redis-mode = 'standalone'\nredis-sentinel = %q\n  'trace-export-keys'='off'\n", n.SentinelAddress()))
 	}
 	clustertest.StartAll(east.nodes...)
 	west := startLinkSite(t, "west", 1, "--default-n=1")

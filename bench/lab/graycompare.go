@@ -58,7 +58,7 @@ and bindfs. To install both on Debian: apt-get install etcd-server bindfs
 
 Examples:
   starling bench gray compare --json gray.json --svg gray.svg
-  starling bench gray compare --stores starling --faults pause,disk --binary ./starling-0.6`
+  starling bench gray compare --stores starling --faults pause,disk --binary ./starling-0.7`
 }
 
 // Validate checks the flags after they are parsed.

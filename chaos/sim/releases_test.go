@@ -67,7 +67,7 @@ func TestOldNodeClosesTheGate(t *testing.T) {
 		meet(r.owners[1].id, release.Previous)
 		checkOldestRelease(t, "after a rollback", m, release.Previous)
 
-		meet(r.owners[2].id, release.V04)
+		meet(r.owners[2].id, release.Previous-1)
 		if err := r.runRequest("read", read); err == nil || !strings.Contains(err.Error(), release.DescribeUpgradePath()) {
 			t.Errorf("with three releases, a linearizable read returned %v", err)
 		}

@@ -16,11 +16,12 @@ const (
 	V05 Number = 5
 	V06 Number = 6
 	V07 Number = 7
+	V08 Number = 8
 
 	// Current is the release of this build.
-	Current = V07
+	Current = V08
 	// Previous is the oldest release that may share a cluster with this build.
-	Previous = V06
+	Previous = V07
 )
 
 // String returns a text such as "0.5", or "" if the release is unknown.

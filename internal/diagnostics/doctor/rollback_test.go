@@ -25,13 +25,13 @@ func TestExamineRollback(t *testing.T) {
 	}{
 		{OK, "nothing", schema.RepairState{Quarantined: 1, Rollback: schema.Rollback{WasLinked: true, IsStandby: true}}},
 		{OK, "nothing", schema.RepairState{Links: []schema.LinkState{{State: "active"}}}},
-		{OK, "nothing", withSetting("redis-sentinel", schema.SourceFlag, "")}, // as release 0.6 reports
+		{OK, "nothing", withSetting("trace-export-keys", schema.SourceFlag, "")}, // as release 0.7 reports
 		{OK, "nothing", withSetting("advertise-ports", schema.SourceVariable, "1:2")},
 		{Fail, "n2 refuses writes", schema.RepairState{LostFile: "MANIFEST"}},
 		{Fail, "settings of n2 could not be checked", schema.RepairState{Rollback: schema.Rollback{IsConfigInvalid: true}}},
 		{Fail, `new-limit\W*=/d' "a b"`, withSetting("new-limit", schema.SourceFile, "")},
-		{Fail, "--new-limit, which 0.6 refuses", withSetting("new-limit", schema.SourceFlag, "")},
-		{Warn, "STARLING_NEW_LIMIT, which 0.6 ignores", withSetting("new-limit", schema.SourceVariable, "")},
+		{Fail, "--new-limit, which 0.7 refuses", withSetting("new-limit", schema.SourceFlag, "")},
+		{Warn, "STARLING_NEW_LIMIT, which 0.7 ignores", withSetting("new-limit", schema.SourceVariable, "")},
 	} {
 		s := healthyState()
 		s.Repairs["n2"] = c.report
