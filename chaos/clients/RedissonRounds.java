@@ -14,7 +14,6 @@ import org.redisson.api.RLock;
 import org.redisson.api.RedissonClient;
 import org.redisson.api.options.LocalCachedMapOptions;
 import org.redisson.config.Config;
-import org.redisson.config.ShardedSubscriptionMode;
 
 /** Runs rounds of work with two Redisson clients. The arguments are a name, the mode and the addresses. See script.runRound. */
 public class RedissonRounds {
@@ -24,23 +23,17 @@ public class RedissonRounds {
 
     public static void main(String[] args) {
         Workload workload = null;
-        List<RedissonClient> clients = List.of();
         for (Scanner in = new Scanner(System.in); in.hasNextInt(); ) {
             int round = in.nextInt();
             try {
                 if (workload == null) { // the first attempt can time out while the JVM loads classes
-                    clients = List.of(connect(args), connect(args));
+                    List<RedissonClient> clients = List.of(connect(args), connect(args));
                     workload = args[0].equals("redisson-maps") ? new CachedMaps(clients) : new Locks(clients);
                 }
                 workload.runRound(round);
                 System.out.println(round);
             } catch (AssertionError | Exception e) {
                 System.out.println((e instanceof AssertionError ? "wrong: " : "") + e.toString().replace('\n', ' '));
-                // Only an upgrade sets this variable. Its guide says to restart a program that reports this error.
-                if (System.getenv("SHARDED_SUBSCRIPTIONS") != null && e.toString().contains("RedisClient is shutdown")) {
-                    clients.forEach(RedissonClient::shutdown);
-                    workload = null;
-                }
             }
         }
         System.exit(0);
@@ -50,9 +43,8 @@ public class RedissonRounds {
         String[] urls = Arrays.stream(args).skip(2).map(address -> "redis://" + address).toArray(String[]::new);
         Config config = new Config().setNettyThreads(2).setThreads(2);
         if (args[1].equals("cluster")) {
-            var sharding = ShardedSubscriptionMode.valueOf(System.getenv().getOrDefault("SHARDED_SUBSCRIPTIONS", "AUTO"));
             config.useClusterServers().setTimeout(20000).setMasterConnectionMinimumIdleSize(1).setSlaveConnectionMinimumIdleSize(1)
-                .setShardedSubscriptionMode(sharding).addNodeAddress(urls);
+                .addNodeAddress(urls);
         } else {
             config.useSingleServer().setTimeout(20000).setConnectionMinimumIdleSize(1).setAddress(urls[0]);
         }

@@ -11,7 +11,6 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -30,10 +29,6 @@ var only = flag.String("libraries", "", "comma-separated libraries that TestDisr
 
 // roundPause is the time between two rounds of a library. It leaves CPU time for the nodes.
 const roundPause = 500 * time.Millisecond
-
-// previousReleaseFaults matches what goes wrong in cluster mode while a node runs release 0.6. Such a node counts the subscribers of all
-// nodes, and keeps a shard subscription whose slot has moved. The faults must end with the upgrade, without a restart of the programs.
-var previousReleaseFaults = regexp.MustCompile(`fetchSockets:|socket\.io-sharded has duplicated`)
 
 // disruption takes down each node in turn. The node always returns with the binary under test.
 type disruption struct {
@@ -67,13 +62,11 @@ func checkDisruption(t *testing.T, mode string, how disruption) {
 		if c.Program = os.Getenv("CHAOS_LAST_RELEASE"); c.Program == "" {
 			t.Fatal("CHAOS_LAST_RELEASE is not set: run make bin/starling-0.7, and set it to the absolute path of that file")
 		}
-		t.Setenv("SHARDED_SUBSCRIPTIONS", "OFF") // Redisson would lose them in cluster mode, as the upgrade guide says
 	}
 	d := startRedisNodes(t, c, mode, "open")
 	c.Program = clustertest.Binary
 	d.movePrimaryFirst(t)
 	w := startWorkers(t, d, c.Slot(3).Redis)
-	w.excuse.Store(how.isUpgrade && mode == "cluster")
 	w.awaitRounds("before the first node goes down")
 	for _, n := range d.nodes {
 		w.runWithoutPauses(func() { n.StopWith(how.signal) })
@@ -84,7 +77,6 @@ func checkDisruption(t *testing.T, mode string, how disruption) {
 		d.awaitSafeToStop(t)
 		w.awaitRounds("after the return of " + n.Name)
 	}
-	w.excuse.Store(false)
 	w.awaitRounds("at the end")
 }
 
@@ -161,7 +153,6 @@ type workers struct {
 	all       []*worker
 	running   sync.WaitGroup
 	skipPause atomic.Bool
-	excuse    atomic.Bool // whether the faults of the previous release are accepted
 }
 
 // worker is the progress of one library.
@@ -182,7 +173,7 @@ func (w *workers) start(name string, runRound func(round int) error) {
 			switch {
 			case ctx.Err() != nil:
 				return
-			case err == nil, w.excuse.Load() && previousReleaseFaults.MatchString(err.Error()):
+			case err == nil:
 				l.rounds.Add(1)
 			case errors.Is(err, errWrongResult), errors.Is(err, errExited):
 				w.t.Errorf("%s: %v", name, err)
