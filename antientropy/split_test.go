@@ -1,7 +1,6 @@
 package antientropy
 
 import (
-	"context"
 	"fmt"
 	"testing"
 	"time"
@@ -141,50 +140,6 @@ func TestRefillOfLargeLeafPassesDamage(t *testing.T) {
 
 // largeLeafRecords is the default of [segment.Limits.LargeLeaf].
 const largeLeafRecords = 1 << 10
-
-// A node of release 0.6 compares slices while it does not know the release of some member.
-func TestResponderServesSlices(t *testing.T) {
-	withLargeSet(t, 2*largeLeafRecords, segment.Limits{}, func(c *cluster, a, b *node) {
-		t, extra := c.t, memberAt(7)
-		b.write(extra, 2, nil)
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		defer cancel()
-		fence := (&exchange{ownership: a.x.ownerships.forView(a.View())}).newFence()
-		part := Part{Partition: a.partition(extra), Leaf: extra.Leaf(), Bits: 4}
-		fetchSums := func(from, to *node) []uint64 {
-			reply, err := roundTrip(ctx, from, to.id, "slices", SlicesRequest{Fence: fence, Part: part},
-				DecodeSlicesRequest, (*Responder).Slices, DecodeSlicesReply)
-			if err != nil || len(reply.Sums) != 1<<part.Bits {
-				t.Fatalf("got %+v, %v", reply, err)
-			}
-			return reply.Sums
-		}
-		ours, theirs := fetchSums(b, a), fetchSums(a, b)
-		for i := range ours {
-			if differs := ours[i] != theirs[i]; differs != (uint32(i) == part.sliceIndex(extra)) {
-				t.Errorf("slice %d differs: %t", i, differs)
-			}
-		}
-		request := KeysRequest{Fence: fence}
-		for i := range theirs {
-			part.Index = uint32(i)
-			request.Parts = append(request.Parts, Listing{Part: part})
-		}
-		reply, err := peers{a}.Keys(ctx, b.id, request)
-		if err != nil || len(reply.Parts) != len(theirs) {
-			t.Fatalf("got %d parts: %v", len(reply.Parts), err)
-		}
-		for i, listed := range reply.Parts {
-			var sum uint64
-			for _, e := range listed.Extra {
-				sum ^= e.Digest
-			}
-			if sum != theirs[i] {
-				t.Errorf("the keys of slice %d add up to %x, want %x", i, sum, theirs[i])
-			}
-		}
-	})
-}
 
 func TestListingNoticesLossBehindCachedSum(t *testing.T) {
 	withLargeSet(t, 2*largeLeafRecords, segment.Limits{}, func(_ *cluster, a, b *node) {

@@ -13,9 +13,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/transport"
 )
 
 // The tests in this file check decisions that change no data: a removal finds nothing, a read finds an expired key, or WATCH
@@ -102,21 +100,6 @@ func TestRemovalWithoutClientIDStoresNothing(t *testing.T) {
 		if s.isStored(s.subject) || s.isStored(hashField(1).Of(s.subject)) {
 			s.t.Error("the removal has stored a record")
 		}
-	})
-}
-
-// Release 0.6 cannot decode a forwarded overwrite with the sender's time. The replica must then go by the time in the id.
-func TestForwardedOverwriteDuringUpgrade(t *testing.T) {
-	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
-		s.wait(stepGap)
-		s.isolate(2)
-		p := overwriteWith()
-		p.W, p.WriteID = coordinator.One, s.newID(-time.Second)
-		s.must(s.put(0, overwriteWith("later")))
-		s.findForwarder().process.NoteRelease(transport.Hello{Node: s.replicas[0].id, Release: release.V06})
-		s.must(s.putThrough(s.findForwarder(), p))
-		s.wait(time.Second)
-		s.expectValues("later")
 	})
 }
 

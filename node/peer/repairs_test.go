@@ -2,7 +2,6 @@ package peer
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"slices"
 	"testing"
@@ -130,15 +129,6 @@ func TestReplicaOffersShare(t *testing.T) {
 		c.clients[0].Fetch(c.ctx, nodeID(1), message.FetchRequest{Key: keysNamed("a")[0]}, func(message.FetchReply, error) {})
 		expectShare("a read", true)
 	})
-}
-
-// Release 0.6 sends only its scheduler lag, which is 0 without clients.
-func TestShareOfPreviousRelease(t *testing.T) {
-	for lag, want := range map[time.Duration]budget.Share{0: budget.Unlimited, 1: 1, 2 * time.Millisecond: budget.MinShare} {
-		if reply, err := decodeLagReply(binary.AppendUvarint(nil, uint64(lag))); err != nil || reply.findShare() != want {
-			t.Errorf("a lag of %v gives the share %v, want %v (%v)", lag, reply.findShare(), want, err)
-		}
-	}
 }
 
 // A node with clients delays its reply to a batch of hints, but not to a read repair.

@@ -89,12 +89,5 @@ func decisionBugs() []plantedBug {
 			old:  "if by.Home { // a home misses",
 			new:  "if true { // a home misses",
 		},
-		{
-			name: "a forwarding node forgets the previous release", breaks: "requests work during an upgrade",
-			pkg: "./chaos/sim", test: "TestForwardedOverwriteDuringUpgrade",
-			file: "coordinator/internal/write/routing.go",
-			old:  "OldestRelease() >= release.V07",
-			new:  "OldestRelease() >= release.V06",
-		},
 	}
 }

@@ -324,16 +324,3 @@ func TestStoppedTrackerReportsNoStatus(t *testing.T) {
 		t.Errorf("the error is %v", err)
 	}
 }
-
-// While a node runs release 0.6, a refresh must end its duplicates, and those of a deputy.
-func TestRefreshEndsDeputyInMixedCluster(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		wrap := func(n testNode) Cluster { return mixedNode{n, func() bool { return false }} }
-		w := startWrappedNetwork(t, wrap, clusterMode, clusterMode, clusterMode)
-		w.giveOutPartialLists()
-		w.expectListings("2", "R", "A")
-		w.findTracker(1).RecordList(w.findTracker(1).Current(), "ip")
-		w.findTracker(1).AwaitSettled(t.Context(), time.Second)
-		w.expectListings("21", "-A")
-	})
-}

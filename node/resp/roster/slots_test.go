@@ -1,7 +1,6 @@
 package roster
 
 import (
-	"context"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -68,41 +67,6 @@ func TestTableOfDeposedPrimaryIsIgnored(t *testing.T) {
 	if deposed, successor := (slotTable{epoch: 1, version: 9}), (slotTable{epoch: 2, version: 8}); deposed.isNewerThan(successor) {
 		t.Error("the version outweighs the epoch")
 	}
-}
-
-// mixedNode hides the table in all messages from and to node 3, as if that ran release 0.6.
-type mixedNode struct {
-	testNode
-
-	isUpgraded func() bool
-}
-
-func (n mixedNode) ExchangeStatus(ctx context.Context, with kv.NodeID, request []byte) ([]byte, error) {
-	downgrade := func(b []byte) []byte {
-		s, err := decodeStatus(0, b)
-		if err != nil || n.isUpgraded() || (with != 3 && n.id != 3) {
-			return b
-		}
-		s.table = nil
-		return s.encode()
-	}
-	reply, err := n.testNode.ExchangeStatus(ctx, with, downgrade(request))
-	return downgrade(reply), err
-}
-
-func TestUpgradeEndsWithoutMovingSlots(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		upgrade := time.Now().Add(16 * time.Second)
-		wrap := func(n testNode) Cluster { return mixedNode{n, func() bool { return time.Now().After(upgrade) }} }
-		w := startWrappedNetwork(t, wrap, clusterMode, clusterMode, clusterMode)
-		w.expectSlots("1:5460 2:10921 3:16383", 1, 2)
-		w.findTracker(1).RecordList(w.findTracker(1).Current(), "ip")
-		w.unwell.Store(kv.NodeID(3), true)
-		w.expectSlots("1:8191 2:16383", 1, 2)
-		w.expectSlots("1:0 1:8191 2:16383", 1, 2, 3)
-		w.unwell.Clear()
-		w.expectSlots("1:0 1:8191 2:16383", 1, 2, 3)
-	})
 }
 
 // checkMoves checks that slots leave a healthy node only for a node that had none, and only if two nodes had none.

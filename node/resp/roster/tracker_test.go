@@ -64,11 +64,6 @@ func (testNode) HasMajority(isReachable func(kv.NodeID) bool) bool {
 // startNetwork starts one node for each mode, in the order of their IDs.
 func startNetwork(t *testing.T, modes ...string) *testNetwork {
 	t.Helper()
-	return startWrappedNetwork(t, func(n testNode) Cluster { return n }, modes...)
-}
-
-func startWrappedNetwork(t *testing.T, wrap func(testNode) Cluster, modes ...string) *testNetwork {
-	t.Helper()
 	w := &testNetwork{t: t}
 	var running sync.WaitGroup
 	t.Cleanup(running.Wait)
@@ -76,7 +71,7 @@ func startWrappedNetwork(t *testing.T, wrap func(testNode) Cluster, modes ...str
 		id := kv.NodeID(i + 1)
 		tracker := NewTracker(Node{ID: id, Name: strconv.Itoa(i + 1), Mode: mode, Host: "host", Port: 6379 + i}, 1)
 		w.trackers.Store(id, tracker)
-		running.Go(func() { tracker.Run(t.Context(), wrap(testNode{w, id}), func(*Roster) {}) })
+		running.Go(func() { tracker.Run(t.Context(), testNode{w, id}, func(*Roster) {}) })
 		time.Sleep(time.Second + time.Millisecond)
 	}
 	return w
