@@ -232,6 +232,13 @@ func repairBugs() []plantedBug {
 			pkg:  "./node/storage/badgerengine", test: "TestLostKeysNeverPassForAbsent",
 		},
 		{
+			name: "a flush frees its log before the directory is synced", breaks: "a power failure loses no synced write",
+			file: "node/storage/badgerengine/keeper.go",
+			old:  "	if err != nil || newest <= k.flushed {\n",
+			new:  "	if err != nil || newest <= k.flushed || k.syncErr == nil {\n",
+			pkg:  "./node/storage/badgerengine", test: "TestFlushSurvivesPowerCutOnUnorderedDisk",
+		},
+		{
 			name: "a rebuilt block is trusted", breaks: "a key in a damaged block does not pass for an absent one",
 			file: "node/storage/badgerengine/checkstate.go",
 			old:  "	s.addUnverified(r)\n",

@@ -1,7 +1,6 @@
 package badgerengine
 
 import (
-	"math"
 	"os"
 	"sync"
 	"time"
@@ -30,11 +29,14 @@ const (
 	writebackLag = 2 << 20
 )
 
-// flushTracker holds the engine's state for following flushes. It is guarded by badgerEngine.writing.
+// flushTracker holds the engine's state for following flushes. Its first two fields are guarded by badgerEngine.writing.
 type flushTracker struct {
 	preparedLog int    // number of the last log for which prepareFlush has run
 	next        *flush // nil unless the active memtable is nearly full, and its flush will be followed
 	followers   sync.WaitGroup
+
+	rotated  chan struct{} // wakes releaseLogs
+	releaser sync.WaitGroup
 }
 
 // A flush describes a memtable that is the next to become a table.
@@ -55,8 +57,7 @@ func (e *badgerEngine) prepareFlush() {
 		// An older log may belong to an unfinished flush. Its end would pass for the end of this one, and the only durable
 		// copy of this memtable would be deleted. Flushes that fall behind should run at full speed anyway.
 		if logs, err := logNumbers(e.path); err == nil && len(logs) == 1 {
-			pin := e.db.NewTransactionAt(0, false).NewIterator(badger.IteratorOptions{SinceTs: math.MaxUint64})
-			t.next = &flush{log: e.wal.identity.Load(), pin: pin}
+			t.next = &flush{log: e.wal.identity.Load(), pin: newPin(e.db)}
 		}
 	}
 	if t.next != nil {
@@ -66,6 +67,10 @@ func (e *badgerEngine) prepareFlush() {
 
 // followFlush must be called after each rotation of the log, with e.writing held.
 func (e *badgerEngine) followFlush() {
+	select {
+	case e.flushes.rotated <- struct{}{}:
+	default:
+	}
 	f := e.flushes.next
 	if f == nil {
 		return
@@ -73,22 +78,23 @@ func (e *badgerEngine) followFlush() {
 	e.flushes.next = nil
 	e.flushes.followers.Go(func() {
 		defer closeIterator(f.pin)
-		if e.awaitTable(f) {
+		if e.awaitTable(f) && e.keeper.syncTables() == nil {
 			e.shrinkLog(f)
 		}
 	})
 }
 
-// close releases all memtables, so that badger deletes their logs when it closes. The engine must be closing.
+// close waits for the goroutines that follow flushes, and drops the pins of this file. The engine must be closing.
 func (t *flushTracker) close() {
 	t.followers.Wait()
+	t.releaser.Wait()
 	if t.next != nil {
 		closeIterator(t.next.pin)
 	}
 }
 
 // awaitTable starts the writeback of the new table while badger is still filling it, so that little is left for badger's
-// sync. It returns true once the table is durable, and false if it gives up.
+// sync. It returns true once badger has synced the table and the manifest, and false if it gives up.
 func (e *badgerEngine) awaitTable(f *flush) bool {
 	if e.flushing != nil {
 		defer e.flushing()()

@@ -37,7 +37,9 @@ func compactFlushed(t *testing.T, e *badgerEngine) {
 	// DropPrefix starts a new write-ahead log without the event that the engine follows.
 	e.writing.Lock()
 	defer e.writing.Unlock()
-	must(t, e.wal.followRotation())
+	_, err := e.keeper.pinLogs(e.db)
+	must(t, err, e.wal.followRotation())
+	e.followFlush()
 }
 
 // The engine's lookups and scans agree with badger's at every version, in memtables and in all levels, with any amount of memory.

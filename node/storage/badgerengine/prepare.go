@@ -40,7 +40,10 @@ func prepareDir(dir string, o Options, in *inspector) error {
 	if err := in.checkLogSurvived(); err != nil {
 		return err
 	}
-	if err := errors.Join(removeEmptyLogs(dir), removeUnusedFiles(dir), in.repairLogs(), in.saveLogState()); err != nil {
+	if err := errors.Join(removeEmptyLogs(dir), in.replaceUnsyncedTables()); err != nil {
+		return err
+	}
+	if err := errors.Join(removeUnusedFiles(dir), in.repairLogs(), in.saveLogState()); err != nil {
 		return err
 	}
 	manifest, err := checkManifest(dir)
@@ -128,22 +131,34 @@ func syncAllFiles(dir string) error {
 	return errors.Join(err, syncs.Wait())
 }
 
-// flushOversizedLogs converts the write-ahead logs in dir to tables if one of them may not fit into a
-// memtable of the configured size. A killed process with larger memtables leaves such logs. Badger replays
-// each log into one memtable, and exits the process if the memtable overflows.
-func flushOversizedLogs(dir string, o Options) error {
-	oversized, err := hasOversizedLog(dir, o.memTable())
-	if err != nil || !oversized {
+// flushLogs converts the write-ahead logs that a killed process has left in dir to tables. It opens badger separately for
+// that, because an ordinary start would flush and delete the logs before a [logKeeper] could pin them.
+func flushLogs(dir string, o Options) error {
+	logs, err := logNumbers(dir)
+	if err != nil || len(logs) == 0 {
 		return err
 	}
-	o.MemTableSize = maxMemTable
-	alarm, throttle := newAlarm(), newThrottle()
-	close(throttle.closing) // no requests are being served yet, so compactions need not pause
-	db, err := openBadger(o.badgerOptions(dir, newLogger(o.Logger, alarm, throttle)))
+	// The killed process may have had larger memtables. Badger replays each log into one memtable, and exits the process
+	// if that overflows.
+	oversized, err := hasOversizedLog(dir, o.memTable())
 	if err != nil {
 		return err
 	}
-	return closeBadger(db, alarm)
+	if oversized {
+		o.MemTableSize = maxMemTable
+	}
+	alarm := newAlarm()
+	// With no room in level 0, the first flush waits until the database closes, and keeps its log. The other memtables must
+	// fit into the queue behind it. Badger requires a compaction trigger below the limit, even without compactors.
+	stalled := o.badgerOptions(dir, newLogger(o.Logger, alarm, newThrottle())).
+		WithNumLevelZeroTablesStall(0).WithNumLevelZeroTables(-1).WithNumCompactors(0).WithNumMemtables(len(logs))
+	db, keeper, err := openWithKeeper(stalled, o, alarm)
+	if err != nil {
+		return err
+	}
+	defer keeper.closeFiles()
+	_ = removeRunningFile(dir) // if the file stays and this process is killed too, the next start only catches up needlessly
+	return keeper.closeDatabase(db)
 }
 
 // hasOversizedLog reports whether dir has a write-ahead log that may be too large to replay into a memtable
