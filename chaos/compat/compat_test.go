@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -39,8 +40,10 @@ var suites = []suite{
 // A recording holds the observations of a suite on one cluster, with one element for each step.
 type recording struct{ healthy, down []observation }
 
-func TestUpgradeKeepsBehavior(t *testing.T) {
-	previous := os.Getenv("CHAOS_LAST_RELEASE")
+// loadBaseline returns the binary of the previous release, and the intended differences from it.
+func loadBaseline(t *testing.T) (previous string, allowed []string) {
+	t.Helper()
+	previous = os.Getenv("CHAOS_LAST_RELEASE")
 	if previous == "" {
 		t.Skip("CHAOS_LAST_RELEASE is not set: see the scripted tests in chaos/README.md")
 	}
@@ -48,6 +51,12 @@ func TestUpgradeKeepsBehavior(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	return previous, allowed
+}
+
+func TestUpgradeKeepsBehavior(t *testing.T) {
+	previous, allowed := loadBaseline(t)
+	allowed = slices.DeleteFunc(allowed, isPairDifference)
 	var before, after []recording
 	runConcurrently([]func(){
 		func() { t.Run("previous", func(t *testing.T) { before = recordCluster(t, previous, previous) }) },
@@ -78,19 +87,26 @@ func TestUpgradeKeepsBehavior(t *testing.T) {
 	}
 }
 
-// recordCluster starts a cluster of the given binary, and returns a recording for each suite.
-func recordCluster(t *testing.T, program, oldCLI string) []recording {
+// startCluster starts nodes of the given binary, and waits until the cluster is healthy.
+func startCluster(t *testing.T, program string, size int) []*clustertest.Node {
 	t.Helper()
-	cluster := clustertest.New(t, 5, 5)
+	cluster := clustertest.New(t, size, size)
 	cluster.Program, cluster.Redis = program, true
 	nodes := cluster.StartFounders("--timeout=30s", "--partitions=16", "--durability=async", "--max-value=64KiB")
 	for _, node := range nodes {
-		defer node.Kill()
+		t.Cleanup(node.Kill)
 		clustertest.Await(t, node.Name+" may be stopped", func() bool {
 			status, _ := clustertest.Send(http.MethodGet, node.Listen, "/ok-to-stop", "")
 			return status == http.StatusOK
 		})
 	}
+	return nodes
+}
+
+// recordCluster starts a cluster of the given binary, and returns a recording for each suite.
+func recordCluster(t *testing.T, program, oldCLI string) []recording {
+	t.Helper()
+	nodes := startCluster(t, program, 5)
 	shared := newRunner(t, suite{}, nodes[0], program, "shared")
 	shared.fillBucket("few", 20)
 	shared.fillBucket("many", 1010) // more than one page of a listing

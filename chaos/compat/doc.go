@@ -28,4 +28,22 @@
 //
 // No step may depend on timing or on the placement of keys. Most buckets therefore have n=5: the node that receives the
 // requests then coordinates every write, and the node that is down is a replica of every key.
+//
+// # Concurrent requests
+//
+// A second test sends pairs of concurrent requests for one key to three nodes of each release. It repeats each pair with fresh
+// keys, and compares how often each outcome occurs. An outcome consists of the two responses and of what the later reads show.
+// Each pair runs in six suites, which combine a kind of bucket with one or two receiving nodes, such as siblings/two-nodes.
+// testdata/pairs.txt describes a pair in these lines:
+//
+//	pair NAME     begins the pair
+//	setup STEP    must succeed first, and sets $context and $etag for both requests
+//	send STEP     one of the two requests, or both if the pair has only one such line
+//	read STEP     runs after both have ended; only(...) selects the fields that belong to the outcome
+//
+// $key is the bucket and the key. $client stands for the headers that the client libraries send, with a new write ID. $side is 1
+// in one request and 2 in the other. The values new1 and new2 both count as "new", so that it does not matter which side wins.
+//
+// Only large shifts are reported, as the outcome that has lost the most and the one that has gained the most. How often two
+// requests overlap depends on the machine, so a shift that differences.txt lists need not occur.
 package compat
