@@ -15,7 +15,11 @@ import (
 // putSibling adds s to r with the author's timestamp and a new dot. The existing siblings all remain.
 func (by Author) putSibling(r Record, s Sibling) (Record, vclock.Dot) {
 	s.N, s.Stamp = by.N, by.Stamp
-	return r.Put(s, nil, by.Session, by.Mint, time.Time{})
+	r, dot := r.Put(s, nil, by.Session, by.Mint, time.Time{})
+	if by.IsAlone && (s.Kind == KindTotal || s.Kind == KindEnd) {
+		r = r.withFlag(dot)
+	}
+	return r, dot
 }
 
 // total is one actor's share of a counter: the running sum of that actor's increments. It is stored as a
@@ -75,7 +79,7 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 		return r, vclock.Dot{}, ErrNumberRange
 	}
 	out := r
-	if out.Mine.Actor == 0 || out.Mine.Session != by.Session {
+	if out.Mine.Actor == 0 || out.Mine.Session != by.Session || (by.IsAlone && r.hasSumFromMajority()) {
 		out.Mine = Mine{Actor: by.Mint(), Session: by.Session}
 	}
 	next := total{from: r.Clock.Counter(out.Mine.Actor)}
@@ -90,17 +94,33 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 	next.sum = next.sum.Plus(amount)
 	s := next.toSibling()
 	if by.Siblings {
-		s.Meta = rootMeta(r.chooseRoot(vclock.Dot{Actor: out.Mine.Actor, Counter: r.Clock.Counter(out.Mine.Actor) + 1}))
+		first := vclock.Dot{Actor: out.Mine.Actor, Counter: r.Clock.Counter(out.Mine.Actor) + 1}
+		if by.IsAlone {
+			first = unknownRoot
+		}
+		s.Meta = rootMeta(r.chooseRoot(first))
 	}
 	out, dot := by.putSibling(out, s)
 	return out.dropRetries(r.Live), dot, nil
+}
+
+// hasSumFromMajority reports whether this replica's sum includes an increment that has read a majority. A replica that
+// is alone must not continue such a sum, because a sum has only the timestamp of its last increment:
+//
+//  1. The counter is 20, and a majority makes it expire.
+//  2. A replica that has missed the expiry adds 1 afterwards.
+//  3. Its sum of 21 is newer than the expiry, so the 20 returns.
+func (r Record) hasSumFromMajority() bool {
+	return slices.ContainsFunc(r.Live, func(v Version) bool {
+		return v.Value.Kind == KindTotal && v.Dot.Actor == r.Mine.Actor && !r.isFlagged(v.Dot)
+	})
 }
 
 // Added returns the sum of the increments in r. It excludes increments that were removed, that are
 // duplicates, or whose timestamp is before the argument since. The result ok is false if none are left.
 func (r Record) Added(since HLC) (sum Number, ok bool) {
 	for i := range r.Live {
-		if v := &r.Live[i]; v.Value.Kind == KindTotal && !r.isGone(&v.Value, since) {
+		if v := &r.Live[i]; v.Value.Kind == KindTotal && !r.isGone(v, since) {
 			t := r.netTotal(v)
 			sum, ok = sum.Plus(t.sum), ok || t.count > 0
 		}
@@ -163,7 +183,7 @@ func (r Record) ReplaceExceptCounter(gone func(Version) bool) Record {
 // sums, so a client that had read them all can still overwrite it.
 func (r Record) foldTotals(actors []vclock.Actor) Record {
 	folds := func(v Version) bool {
-		return v.Value.Kind == KindTotal && slices.Contains(actors, v.Dot.Actor) && !r.isGone(&v.Value, 0)
+		return v.Value.Kind == KindTotal && slices.Contains(actors, v.Dot.Actor) && !r.isGone(&v, 0)
 	}
 	var last Version
 	var sum total
@@ -199,6 +219,10 @@ func (r Record) foldTotals(actors []vclock.Actor) Record {
 // value uses the dot of its first increment. Older releases store this field but ignore it.
 
 const rootField = "on"
+
+// unknownRoot is the root of increments that may have missed the counter's initial value. No record holds this dot, so
+// every release adds them to the latest number, as if their initial value had been replaced.
+var unknownRoot = vclock.Dot{Actor: 1, Counter: 1 << 47}
 
 func rootMeta(root vclock.Dot) []Meta {
 	return []Meta{{Name: rootField, Value: string(vclock.AppendDot(nil, root))}}
@@ -268,7 +292,7 @@ func (r Record) findBaseValue(since HLC) (at int, counts bool) {
 // not if it has expired, or if all its increments were removed or are duplicates.
 func (r Record) isLiveTotal(i int, since HLC) bool {
 	v := &r.Live[i]
-	return v.Value.Kind == KindTotal && !r.isGone(&v.Value, since) && r.netTotal(v).count > 0
+	return v.Value.Kind == KindTotal && !r.isGone(v, since) && r.netTotal(v).count > 0
 }
 
 // latestNumber returns the index in r.Live of the latest numeric value, or -1 if there is none. It considers
@@ -286,7 +310,7 @@ func (r Record) latestNumber(since, before HLC) int {
 // isNumber reports whether the i-th sibling is a value that increments can add to.
 func (r Record) isNumber(i int, since HLC) bool {
 	s := &r.Live[i].Value
-	if s.Kind != KindValue || s.External || r.isGone(s, since) {
+	if s.Kind != KindValue || s.External || r.isGone(&r.Live[i], since) {
 		return false
 	}
 	_, err := ParseNumber(string(s.Inline))
@@ -336,7 +360,7 @@ func (r Record) chooseRoot(next vclock.Dot) vclock.Dot {
 		if !r.isLiveTotal(i, 0) {
 			continue
 		}
-		if root, ok := RootOf(&r.Live[i].Value); ok && r.countsIncrement(root) {
+		if root, ok := RootOf(&r.Live[i].Value); ok && (root == unknownRoot || r.countsIncrement(root)) {
 			return root
 		}
 		next = r.Live[i].Dot

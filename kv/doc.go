@@ -18,7 +18,8 @@
 // The package maintains these invariants:
 //
 //   - Records are immutable. Operations return new records, which may share storage with their operands.
-//   - [Record.Merge] is commutative, associative and idempotent, so replicas converge in any order.
+//   - [Record.Merge] is commutative and idempotent, and replicas that keep merging converge. It empties no key
+//     that nobody has deleted. DESIGN.md has the exact law, and the rules for retries and overwrites.
 //   - Equal records have equal encodings, and decoders accept only that canonical encoding.
 //   - All attempts under one [WriteID] count as one write.
 //

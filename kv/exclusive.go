@@ -110,6 +110,13 @@ func (r Record) Withdraw(id WriteID) (Record, bool) {
 	}), true
 }
 
+// NoteWithdrawal leaves a tombstone in r, from which an exclusive write was just withdrawn. If two rivals both withdrew
+// without one, their merge would take the loss of both values for an accident, and restore one.
+func (by Author) NoteWithdrawal(r Record) Record {
+	r, _ = by.putSibling(r.Replace(func(v Version) bool { return isDelete(&v.Value) }), Sibling{Kind: KindTombstone, Checksum: Checksum(nil)})
+	return r
+}
+
 // Alone checks whether an exclusive (set-if-absent) write has won the race for its key. d is the write's dot,
 // and its rivals are the other values in r. Retries of the same write are not rivals. Neither are values that
 // were gone when the key last expired, at the time passed as since. The results are:
@@ -133,7 +140,7 @@ func (r Record) Alone(d vclock.Dot, since HLC) (alone, first bool) {
 		switch {
 		case marker && m.Name == abandonField && id == own.Value.WriteID:
 			return false, false
-		case i == at || !shown || r.isGone(&v.Value, since):
+		case i == at || !shown || r.isGone(v, since):
 		case sameWrite(*v, *own):
 			oldestOwn = olderOf(oldestOwn, v)
 		default:

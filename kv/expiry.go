@@ -13,8 +13,8 @@ import (
 // Readers detect the expiry from the key's own record (see [Record.Over]). The next write of that record
 // removes the expired data, and so makes the expiry irreversible (see [Record.Conclude]).
 
-// isGone reports whether the sibling s has expired together with its whole key. The key last expired at the
-// time passed as since, or at the time that r has stored (Notes.Cut), whichever is later.
+// isGone reports whether v is hidden by a concurrent overwrite, or has expired together with its whole key. The key
+// last expired at the time passed as since, or at the time that r has stored (Notes.Cut), whichever is later.
 //
 // A sibling that was written before that time is gone.
 //
@@ -24,14 +24,12 @@ import (
 //   - Normally, the value is gone if its TTL had run out when the key expired.
 //   - If a client has set an expiry on the whole key, the value is also gone if its TTL had run out when the
 //     client did so. The key's expiry overrides any TTL that was still running.
-func (r Record) isGone(s *Sibling, since HLC) bool {
-	if r.Notes != nil {
-		since = max(since, r.Notes.Cut)
-	}
-	if s.Stamp < since || s.Kind != KindValue || s.Expires == 0 {
+func (r Record) isGone(v *Version, since HLC) bool {
+	s := &v.Value
+	if since = max(since, r.Notes.getCut()); s.Stamp < since || s.Kind != KindValue {
 		return s.Stamp < since
 	}
-	return max(since, r.Told()) >= Instant(s.Expires)
+	return (s.Expires != 0 && max(since, r.Told()) >= Instant(s.Expires)) || r.isHidden(v, since)
 }
 
 // Told returns when the key was first given an expiry, or 0 if it has none. For example, if a client sends
@@ -43,7 +41,7 @@ func (r Record) Told() HLC {
 	var first HLC
 	for i := range r.Live {
 		s := &r.Live[i].Value
-		if s.Kind != KindEnd || r.Notes != nil && s.Stamp < r.Notes.Cut {
+		if s.Kind != KindEnd || s.Stamp < r.Notes.getCut() || r.isOverruled(&r.Live[i]) {
 			continue
 		}
 		if setAt := expirySetAt(s); first == 0 || setAt < first {
@@ -78,10 +76,16 @@ var defaultMark = []Meta{{Name: "default"}}
 func (r Record) putExpiry(end int64, mark []Meta, by Author) (Record, vclock.Dot) {
 	r = r.Conclude(by.Stamp)
 	setAt := r.Told()
-	if setAt == 0 {
+	// A replica that is alone keeps the earlier time only if a value needs it. That time would also revive a value
+	// that the replica has missed, and whose TTL has run out since.
+	outlivesTTL := func(v Version) bool { return v.Value.Kind == KindValue && v.Value.Expired(by.Stamp.Time()) }
+	if setAt == 0 || (by.IsAlone && !slices.ContainsFunc(r.Live, outlivesTTL)) {
 		setAt = by.Stamp
 	}
-	isReplaced := func(v Version) bool { return isDelete(&v.Value) || v.Value.Kind == KindEnd && !by.Late(v) }
+	// Without a home, a tombstone stays, because it keeps a merge from restoring the deleted value.
+	isReplaced := func(v Version) bool {
+		return (by.Home && isDelete(&v.Value)) || (v.Value.Kind == KindEnd && !by.Late(v))
+	}
 	s := newExpirySibling(end, setAt)
 	s.Meta = mark
 	return by.putSibling(r.Replace(isReplaced), s)
@@ -137,7 +141,7 @@ func (r Record) findExpiries() (explicit, last int64) {
 	var set HLC
 	for i := range r.Live {
 		s := &r.Live[i].Value
-		if s.Kind != KindEnd || r.isGone(s, 0) {
+		if s.Kind != KindEnd || r.isGone(&r.Live[i], 0) || r.isOverruled(&r.Live[i]) {
 			continue
 		}
 		if s.Expires == 0 {
@@ -155,6 +159,40 @@ func (r Record) findExpiries() (explicit, last int64) {
 		return end, max(end, v.Value.Expires)
 	}
 	return end, end
+}
+
+// isOverruled reports whether the expiry v was set by a replica that was alone, and would extend an expiry that the
+// replica has missed. That is right for a client's renewal that came in time. But the bucket's default applies only to
+// a key without an expiry, and a key that has expired cannot be renewed.
+func (r Record) isOverruled(v *Version) bool {
+	if len(r.Live) < 2 || !r.isFlagged(v.Dot) {
+		return false
+	}
+	isDefault := slices.Equal(v.Value.Meta, defaultMark)
+	for i := range r.Live {
+		switch o := &r.Live[i].Value; {
+		case o.Expires == 0 || (v.Value.Expires != 0 && o.Expires >= v.Value.Expires) || o.Stamp < r.Notes.getCut():
+		case o.Kind == KindValue && isDefault:
+			return true
+		case o.Kind == KindEnd && !r.isFlagged(r.Live[i].Dot) && (isDefault || o.Expired(v.Value.Stamp.Time())):
+			return true
+		}
+	}
+	return false
+}
+
+// findOverruledEnd returns the latest overruled expiry that follows the explicit one, or 0 if there is none. It applies
+// to the data that is written after the key has expired for the first time.
+func (r Record) findOverruledEnd(explicit int64) (end int64) {
+	for i := range r.Live {
+		if v := &r.Live[i]; v.Value.Kind == KindEnd && v.Value.Expires > max(end, explicit) && r.isOverruled(v) {
+			end = v.Value.Expires
+		}
+	}
+	if explicit == 0 && r.Told() != 0 { // a client has removed the expiry
+		return 0
+	}
+	return end
 }
 
 // extendedEnd postpones a key's expiry if the expiry would cut short the TTL of a concurrently written value.
@@ -194,32 +232,37 @@ func (r Record) Overridden(now time.Time) bool {
 // r must not be the record of a collection item.
 func (r Record) Over(now HLC) HLC {
 	explicit, last := r.findExpiries()
-	return max(r.Notes.advanceCut(explicit, now), r.Notes.advanceCut(last, now))
+	return max(r.findExplicitOver(explicit, now), r.Notes.advanceCut(last, now))
 }
 
 // ExplicitOver is like [Record.Over], but ignores the TTL of the key's value, which that value's siblings outlive.
-func (r Record) ExplicitOver(now HLC) HLC { return r.Notes.advanceCut(r.ExplicitEnd(), now) }
+func (r Record) ExplicitOver(now HLC) HLC { return r.findExplicitOver(r.ExplicitEnd(), now) }
+
+func (r Record) findExplicitOver(explicit int64, now HLC) HLC {
+	if len(r.Live) < 2 { // fast path for a single value
+		return r.Notes.advanceCut(explicit, now)
+	}
+	return max(r.Notes.advanceCut(explicit, now), r.Notes.advanceCut(r.findOverruledEnd(explicit), now))
+}
+
+func (n *Notes) getCut() HLC {
+	if n == nil {
+		return 0
+	}
+	return n.Cut
+}
 
 // advanceCut returns n.Cut, or the expiry time end if that is later and has passed by now.
-func (n *Notes) advanceCut(end int64, now HLC) (since HLC) {
-	if n != nil {
-		since = n.Cut
-	}
+func (n *Notes) advanceCut(end int64, now HLC) HLC {
 	if Instant(end) <= now {
-		since = max(since, Instant(end))
+		return max(n.getCut(), Instant(end))
 	}
-	return since
+	return n.getCut()
 }
 
 // HasUnrecordedExpiry reports whether the key has expired by the time now, and no write has called
 // [Record.Conclude] since. A write that removes the expired siblings without that call revives the key's items.
-func (r Record) HasUnrecordedExpiry(now HLC) bool {
-	var recorded HLC
-	if r.Notes != nil {
-		recorded = r.Notes.Cut
-	}
-	return r.Over(now) > recorded
-}
+func (r Record) HasUnrecordedExpiry(now HLC) bool { return r.Over(now) > r.Notes.getCut() }
 
 // cutoffAt returns what a reader needs to tell which siblings of r have expired:
 //
@@ -231,13 +274,10 @@ func (r Record) cutoffAt(now time.Time) (since HLC, overridden bool) {
 	if isPlain(&r) {
 		return 0, false
 	}
-	if r.Told() != 0 {
-		return r.ExplicitOver(Instant(now.UnixMilli())), r.Overridden(now)
+	if !slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindEnd }) {
+		return r.Notes.getCut(), false
 	}
-	if r.Notes != nil {
-		since = r.Notes.Cut
-	}
-	return since, false
+	return r.ExplicitOver(Instant(now.UnixMilli())), r.Overridden(now)
 }
 
 // Conclude cleans up r if the key has expired by the time now. It removes the expired siblings and stores the

@@ -81,6 +81,9 @@ type Author struct {
 	Home bool
 	// KeepsID makes even the first attempt at a removal store its write id if it finds nothing to remove.
 	KeepsID bool
+	// IsAlone reports whether the write has read no majority, and so may have missed a counter's initial value or an
+	// expiry. Its increments and expiries must not undo those.
+	IsAlone bool
 
 	// Over is the time at which the key last expired, or 0 if it never has. Collection items that were
 	// written before this time count as expired.

@@ -64,9 +64,9 @@ func (r Record) Reaped(p Reaping) Record {
 // been combined into one sum, but a replica that misses this step still has the separate shares. Without
 // these actors, a merge with that replica would count the shares twice.
 func (r Record) foldClock(totals []vclock.Actor) vclock.Clock {
-	needed := append(make([]vclock.Actor, 0, len(r.Live)+len(r.IDs)+len(totals)), totals...)
+	needed := append(make([]vclock.Actor, 0, 2*len(r.Live)+len(r.IDs)+len(totals)), totals...)
 	for _, v := range r.Live {
-		needed = append(needed, v.Dot.Actor)
+		needed = append(needed, v.Dot.Actor, v.Dot.Actor^flagMask)
 	}
 	for _, id := range r.IDs {
 		for _, d := range id.Dots {
@@ -74,7 +74,7 @@ func (r Record) foldClock(totals []vclock.Actor) vclock.Clock {
 		}
 	}
 	if len(r.IDs) > 0 || !r.LastAnswered().IsZero() { // the latest retry may be as recent as they are
-		needed = append(needed, clientRetries, nodeRetries, earlyRetries, keptRetries)
+		needed = append(needed, clientRetries, nodeRetries, earlyRetries, keptRetries, restorable)
 	}
 	slices.Sort(needed)
 	clock := make(vclock.Clock, 0, len(needed))
@@ -112,5 +112,5 @@ func (r Record) dropReleased(stamp HLC) Record {
 	if len(r.Clock) == len(old) {
 		return r
 	}
-	return r.foldNotes(old)
+	return r.withoutFlagsOf(old, func(a vclock.Actor) bool { return r.Clock.Counter(a) == 0 }).foldNotes(old)
 }

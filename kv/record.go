@@ -123,7 +123,7 @@ type Record struct {
 func (r Record) Absent() bool { return len(r.Clock) == 0 && r.Notes == nil && r.Home == nil }
 
 // Merge returns the union of the histories of r and o, and keeps r.Mine. Apart from Mine, it is commutative and
-// idempotent. It is associative too, unless writes have replaced each other: see [Record.dropMergedRetries].
+// idempotent. It is not associative, but replicas that keep merging converge: see DESIGN.md.
 func (r Record) Merge(o Record) Record {
 	switch { // fast path: in most merges, one record already covers the other
 	case r.Covers(o):
@@ -259,7 +259,7 @@ func (r Record) WithAttempt(id WriteID, dot vclock.Dot) Record {
 }
 
 // Visible returns the stored values that are in effect at now, ordered by dot. It omits tombstones and expired
-// values, and returns only the first attempt of each write. The result deleted reports whether the siblings
+// or hidden values, and returns only the first attempt of each write. The result deleted reports whether the siblings
 // include a delete. The values may share storage with r and must not be modified.
 //
 // Visible ignores counters and the conflict policy. For what a client sees, use [Record.View].
@@ -273,7 +273,7 @@ func (r Record) Visible(now time.Time) (values []Version, deleted bool) {
 		case isDelete(&v.Value):
 			deleted = true
 		case v.Value.Kind != KindValue:
-		case r.isGone(&v.Value, since) || !overridden && v.Value.Expired(now):
+		case r.isGone(&v, since) || !overridden && v.Value.Expired(now):
 		case slices.ContainsFunc(values, func(w Version) bool { return sameWrite(v, w) }):
 		default:
 			values = append(values, v)
@@ -342,8 +342,6 @@ func (r Record) Bytes() uint64 {
 // dropRetries finds the copies of a write in r.IDs. That list forgets old writes, so dropRetries also looks
 // for siblings with equal write ids. The argument previous supplies the siblings from before the current
 // change.
-//
-// A removed dot never returns, so replicas converge regardless of the order of merges.
 func (r Record) dropRetries(previous ...[]Version) Record {
 	for _, id := range r.IDs {
 		if len(id.Dots) > 1 && slices.ContainsFunc(id.Dots, r.Replaced) && slices.ContainsFunc(id.Dots, r.Holds) {
@@ -382,13 +380,18 @@ func (r Record) holdsOtherAttempt(v *Version) bool {
 }
 
 // trimIDs forgets the oldest write ids, so that at most limit remain. It stores the newest forgotten id in
-// IDFloor.
+// IDFloor. A forgotten write hides nothing, so hidden values are removed before they could appear.
 func (r Record) trimIDs(limit int) Record {
-	if extra := len(r.IDs) - limit; extra > 0 {
-		r.IDFloor = r.IDs[extra-1].ID
-		r.IDs = r.IDs[extra:]
+	extra := len(r.IDs) - limit
+	if extra <= 0 {
+		return r
 	}
-	return r
+	out := r
+	out.IDs, out.IDFloor = r.IDs[extra:], r.IDs[extra-1].ID
+	if hidden := r.ListHidden(); len(hidden) > len(out.ListHidden()) {
+		out.Set = r.Without(func(v Version) bool { return slices.Contains(hidden, v.Dot) })
+	}
+	return out
 }
 
 // forgetIDsBefore drops the write ids issued before t, and the replies stored for them.
@@ -492,7 +495,7 @@ func (r Record) Latest(since HLC) (last Version, ok bool) {
 func (r Record) findLatest(since HLC) int {
 	at := -1
 	for i := range r.Live {
-		if s := &r.Live[i].Value; s.Kind == KindValue && !r.isGone(s, since) {
+		if v := &r.Live[i]; v.Value.Kind == KindValue && !r.isGone(v, since) {
 			at = r.laterOf(at, i)
 		}
 	}
@@ -552,7 +555,7 @@ func (r Record) LastShown() (last HLC, ok bool) {
 	for i := range r.Live {
 		v := &r.Live[i]
 		shows := v.Value.Kind == KindValue || v.Value.Kind == KindTotal && r.netTotal(v).count > 0
-		if shows && !r.isGone(&v.Value, 0) {
+		if shows && !r.isGone(v, 0) {
 			last, ok = max(last, v.Value.Stamp), true
 		}
 	}

@@ -24,6 +24,8 @@ const (
 	nodeRetries   vclock.Actor = clientRetries + 1
 	earlyRetries  vclock.Actor = clientRetries + 2 // see [Record.WithEarlyRetry]
 	keptRetries   vclock.Actor = clientRetries + 3 // see [Record.dropMergedRetries]
+	restorable    vclock.Actor = clientRetries + 4 // see [Record.WithRestorable]
+	notices       vclock.Actor = clientRetries + 5 // see [Record.WithNotice]
 )
 
 // forwardingTag ends each id from [NewForwardingID]. A client's id may have it too, which only selects the other marker.
@@ -101,44 +103,99 @@ func (r Record) MayHaveForgottenRetry(id WriteID, now time.Time) bool {
 	return r.DroppedAnswer(markRetry(id)) || r.hasRetrySince(chooseRetryMarker(id), id) || (countsEarly && r.hasRetrySince(earlyRetries, id))
 }
 
-// dropMergedRetries is [Record.dropRetries] for r, the merge of a and b. It keeps writes that have replaced each other, which can
-// happen to writes that do not wait for a majority:
+// WithNotice returns r with a notice that the write with the given ID is about to be replaced. It informs the write's
+// other attempts without a copy of the value. A notice is remembered like a write ID. It is the ID with a variant
+// that no UUID of a client has, and its dot is a marker.
+func (r Record) WithNotice(id WriteID) Record {
+	mark := vclock.Clock(nil).WithMarker(notices, id.Issued())
+	r.Clock = r.Clock.Merge(mark)
+	return r.WithAttempt(nameNotice(id), mark[0])
+}
+
+// HasNotice reports whether r has a notice for the write with the given ID: see [Record.WithNotice].
+func (r Record) HasNotice(id WriteID) bool {
+	_, ok := r.findID(nameNotice(id))
+	return ok
+}
+
+func nameNotice(id WriteID) WriteID {
+	id[8] |= 0xc0
+	return id
+}
+
+// dropMergedRetries is [Record.dropRetries] for r, the merge of a and b. It keeps writes that have replaced each
+// other, which can happen to writes that do not wait for a majority:
 //
 //  1. A replica stores A, replaces it with B, and crashes before it has sent either.
 //  2. The other replicas store a retry of B, and replace it with a retry of A.
 //  3. The replica returns. Each write has an attempt that was replaced, so the key would lose both.
 //
-// The two stay as siblings, and a marker exempts them in later merges too. A longer cycle loses its writes one merge at a time, so the
-// merge that would leave nothing of either side keeps the last one.
+// The two stay as siblings, and a marker exempts them in later merges too.
 func (r Record) dropMergedRetries(a, b Record) Record {
 	out := r.dropRetries(a.Live, b.Live)
-	if len(r.Live) == len(out.Live) {
+	switch {
+	case out.hasData() && !r.losesBothSides(a, b, out), !a.hasData(), !b.hasData(), r.hasTombstone():
 		return out
-	}
-	losesAll := len(out.Live) == 0 && a.hasOwnValue(b) && b.hasOwnValue(a)
-	if !losesAll && !r.losesBothSides(a, b, out) {
-		return out
+	case !r.hasData():
+		v, ok := r.chooseRestored(a, b)
+		if !ok {
+			return out
+		}
+		at, _ := findDot(r.Live, v.Dot)
+		r.Live = slices.Insert(slices.Clone(r.Live), at, v)
 	}
 	r.Clock = r.Clock.WithMarker(keptRetries, r.LatestStamp().Time())
 	return r.trimIDs(MaxIDs)
 }
 
-// losesBothSides reports whether out, which is r without its retries, lacks a version of a and another of b that nothing else has replaced.
+// losesBothSides reports whether out, which is r without its retries, lacks a version of a and another of b that
+// nothing else has replaced. A version that both sides hold cannot have replaced them.
 func (r Record) losesBothSides(a, b, out Record) bool {
-	// A version that only one side holds may have replaced the writes, if it remains or is a delete.
-	mayBeSuccessor := func(v Version) bool {
-		return a.Holds(v.Dot) != b.Holds(v.Dot) && v.Value.Kind != KindNameTail && (out.Holds(v.Dot) || v.Value.Kind == KindTombstone)
+	if len(r.Live) == len(out.Live) {
+		return false
 	}
+	mayBeSuccessor := func(v Version) bool { return a.Holds(v.Dot) != b.Holds(v.Dot) && isData(v.Value.Kind) }
 	losesOwn := func(side, other Record) bool {
 		return slices.ContainsFunc(r.Live, func(v Version) bool { return side.Holds(v.Dot) && !other.Holds(v.Dot) && !out.Holds(v.Dot) })
 	}
-	return losesOwn(a, b) && losesOwn(b, a) && !slices.ContainsFunc(r.Live, mayBeSuccessor)
+	return losesOwn(a, b) && losesOwn(b, a) && !slices.ContainsFunc(out.Live, mayBeSuccessor)
 }
 
-// hasOwnValue reports whether r holds no delete, and a value of a write that o does not hold.
-func (r Record) hasOwnValue(o Record) bool {
-	isOwn := func(v Version) bool { return v.Value.Kind == KindValue && !o.Holds(v.Dot) && !o.holdsOtherAttempt(&v) }
-	return slices.ContainsFunc(r.Live, isOwn) && !slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindTombstone })
+// chooseRestored returns the value that stays although each of a and b has removed all values of the other. r is
+// their merge. That is how a longer cycle ends:
+//
+//  1. Retries of A, B and C replace each other in a ring.
+//  2. Each replica learns a part of the ring, and drops one write in favor of the next.
+//  3. The replicas merge. Every value has been dropped by one of them.
+func (r Record) chooseRestored(a, b Record) (Version, bool) {
+	var both Record
+	both.Live = slices.Concat(a.Live, b.Live)
+	v, ok := both.Latest(0)
+	return v, ok && !both.hasTombstone() && !v.Value.Stamp.Time().After(r.Clock.MarkerTime(restorable))
+}
+
+// WithRestorable lets merges restore the values of r that are written until the given time: see
+// [Record.chooseRestored]. The cluster must have no node of release 0.7, which withdraws a lock without leaving a
+// tombstone. Two rivals that have both withdrawn would look like the end of a cycle.
+func (r Record) WithRestorable(until time.Time) Record {
+	r.Clock = r.Clock.WithMarker(restorable, until)
+	return r
+}
+
+// isData reports whether siblings of a kind can succeed a value. An expiry or the tail of a name cannot.
+func isData(k Kind) bool { return k == KindValue || k == KindTombstone || k == KindTotal }
+
+func (r Record) hasData() bool {
+	for i := range r.Live { // this runs on every merge, so avoid copying the large siblings
+		if isData(r.Live[i].Value.Kind) {
+			return true
+		}
+	}
+	return false
+}
+
+func (r Record) hasTombstone() bool {
+	return slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindTombstone })
 }
 
 // isKept reports whether v stays even if another attempt at its write was replaced: see [Record.dropMergedRetries].

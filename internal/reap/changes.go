@@ -3,11 +3,9 @@ package reap
 import (
 	"cmp"
 	"math"
-	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/vclock"
 )
 
 // NoteCommit schedules the scans that will find the garbage of a changed record. It must be called for every change of a local
@@ -71,13 +69,14 @@ func (r *Reaper) newSubject(key kv.Key, record kv.Record) subject {
 // isPermanent reports whether a record is one value without an expiry and with a short clock, as most are.
 func (u Rules) isPermanent(r *kv.Record) bool {
 	return len(r.Live) == 1 && r.Live[0].Value.Kind == kv.KindValue && r.Live[0].Value.Expires == 0 && r.Notes == nil &&
-		len(r.Clock) < u.FoldEntries && !u.mayTrim(r)
+		r.ClockSize() < u.FoldEntries && !u.mayTrim(r)
 }
 
 // mayTrim reports whether a record's clock is long enough for [Rules.evaluateBusy] to trim it, or is being trimmed.
 func (u Rules) mayTrim(r *kv.Record) bool {
-	spare := len(r.Clock) - int(r.NMax)
-	return spare > 0 && (spare >= min(u.FoldEntries/4, u.FoldTotals/2) || slices.ContainsFunc(r.Clock, vclock.Dot.IsMarker))
+	size := r.ClockSize()
+	spare := size - int(r.NMax)
+	return spare > 0 && (spare >= min(u.FoldEntries/4, u.FoldTotals/2) || size > countEntries(r.Clock))
 }
 
 // findItemsDue returns when a change of a key's own record turns its items into garbage. It returns zero if they are

@@ -84,6 +84,11 @@ func (u Rules) evaluate(s subject, now time.Time) (it Item, ok bool) {
 			it.Reaping, it.Due = fold, laterOf(it.Due, until)
 		}
 		ok = len(it.Drop) > 0 || it.Fold || len(it.Totals) > 0
+		// Hidden values go first, in a round of their own. Removing the value that hides them, or its ID, would uncover
+		// them, and a copy that misses the round would bring them back after a fold.
+		if hidden := l.ListHidden(); ok && len(hidden) > 0 {
+			it.Reaping, it.Due = kv.Reaping{Drop: hidden}, time.Time{}
+		}
 	}
 	if ok && s.key.Kind != 0 && l.dependsOnOwn(it.Reaping) {
 		it.OwnDigest = digestOf(s.key.Own(), s.own)

@@ -19,6 +19,13 @@ import (
 
 // Restore restores records from a backup in the given mode, and reports what happened to each.
 func (b *Service) Restore(ctx context.Context, records []admin.BackupRecord, mode admin.RestoreMode) (fates []admin.RestoreOutcome) {
+	for i := range records {
+		var present kv.Record
+		if mode.Into == "" && len(records[i].Record.ListHidden()) > 0 {
+			present, _ = b.readLocal(records[i].Key) // decideFate reads the record again, and reports a failure
+		}
+		records[i].Record = records[i].Record.WithoutOverwrites(present)
+	}
 	if mode.Into == "" && !mode.DryRun {
 		fates = b.mergeBackup(ctx, records)
 	} else {
