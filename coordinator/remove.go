@@ -32,8 +32,11 @@ func (c *Coordinator) finishMutation(ctx context.Context, e Mutation, done Mutat
 // inherit it. e is the mutation that may have emptied the key.
 func (c *Coordinator) clearExpiry(ctx context.Context, e Mutation, expiry int64) error {
 	lookup, isCutOff := c.chooseLookup(ctx, e)
+	if isCutOff { // the other replicas may have items that this one has missed
+		return nil
+	}
 	// A low r could miss the remaining items, or the removal itself. So read as many replicas as a mutation does.
-	if o, err := c.pool.ResolveOptions(e.Key, lookup); err == nil && !isCutOff && !o.R.Overlaps(o.W, o.N) {
+	if o, err := c.pool.ResolveOptions(e.Key, lookup); err == nil && !o.R.Overlaps(o.W, o.N) {
 		lookup.R = Put{Options: o}.PreReadCount()
 	}
 	kinds, err := c.reader.KindsOf(ctx, lookup, e.Key)

@@ -92,6 +92,7 @@ type estimate struct {
 
 	writes    percentile
 	repliedAt time.Time // when the node last replied to a read, ping or write
+	missedAt  time.Time // when a read or ping last gave up on it, after at least HedgeCap
 	late      float64   // count of late replies to reads and pings; it decays with each reply that is on time
 
 	avoided      bool
@@ -176,6 +177,8 @@ func (l *Latencies) Observe(id kv.NodeID, d time.Duration, replied bool) {
 	e := l.estimateOf(id)
 	if replied {
 		e.repliedAt = time.Now()
+	} else if d >= HedgeCap {
+		e.missedAt = time.Now()
 	}
 	if replied || float64(d) > e.p98 || d >= HedgeCap {
 		e.addSample(d, replied)
@@ -206,6 +209,33 @@ func (l *Latencies) MoveDelay(self kv.NodeID, replicas []kv.NodeID) time.Duratio
 		}
 	}
 	return 2 * slowest
+}
+
+// PromptDelay returns how long the given nodes may take for a read, besides the time on the network, while they are healthy.
+func (l *Latencies) PromptDelay(nodes []kv.NodeID) time.Duration {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	var slowest time.Duration
+	for _, id := range nodes {
+		slowest = max(slowest, time.Duration(l.estimateOf(id).p98))
+	}
+	return 2 * (HedgeCap + slowest)
+}
+
+// silenceMemory is how long a missing reply counts against a node. An idle cluster sends no request that would show
+// that the node has recovered.
+const silenceMemory = time.Second
+
+// ListSilent returns the nodes other than self that have just left a read unanswered, and have not replied since.
+func (l *Latencies) ListSilent(self kv.NodeID) (silent []kv.NodeID) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for id, e := range l.byNode {
+		if id != self && e.missedAt.After(e.repliedAt) && time.Since(e.missedAt) < silenceMemory {
+			silent = append(silent, id)
+		}
+	}
+	return silent
 }
 
 // measureSilence returns for how long a node has not replied to this one.

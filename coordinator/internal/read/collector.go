@@ -118,6 +118,18 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	return c.Result, err
 }
 
+// LimitToPrompt returns q as a best-effort read that ends as soon as healthy replicas would have replied. It leaves out
+// the nodes that have just been silent for that long.
+func (rd *Reader) LimitToPrompt(p quorum.Plan, q Request) Request {
+	q = q.BestEffort()
+	patient, delay := q.Timeout, rd.pool.Latencies.PromptDelay(p.Groups[0])
+	q.Timeout = func(ctx context.Context, roundTrip time.Duration) time.Duration {
+		return min(patient(ctx, roundTrip), delay+2*roundTrip)
+	}
+	q.Excluded = slices.Concat(q.Excluded, rd.pool.Latencies.ListSilent(rd.pool.Self))
+	return q
+}
+
 // collectReplies calls r replicas, and merges their replies. It prefers this node and then the fastest, and takes last those that gossip
 // suspects. A replica that fails is replaced immediately, with sloppy=true also by a fallback node. If one is slower than usual, the read
 // hedges: it asks one more, within a budget of 5% of all calls. After a longer silence, it asks all the others regardless of that budget.

@@ -16,7 +16,7 @@ import (
 
 var (
 	errBadValue = errors.New("the value does not match its checksum")
-	errExcluded = errors.New("it did not send a large value")
+	errExcluded = errors.New("it was too slow before")
 )
 
 // Source is a node from which to fetch a large value that is stored outside its record.

@@ -69,23 +69,32 @@ func (rd *Reader) writeBack(ctx context.Context, g Get, found Result) error {
 	return err
 }
 
-// StoreOnMajority waits until a majority of p's replicas hold the merged record of found. It skips those whose latest replies
-// cover the record. Unlike [Reader.writeBack], it uses every replica that accepts writes, so it is as available as a write.
-func (rd *Reader) StoreOnMajority(ctx context.Context, p quorum.Plan, key kv.Key, found Result, latest []Reply) error {
+// WriteBack is a record that a write must store on a majority before it goes on.
+type WriteBack struct {
+	Record kv.Record
+	Source *Result // the read that has found the record's large values
+	Latest []Reply // the replicas whose replies cover the record are skipped
+	Drains bool    // the write is a delete, which a full disk must not hold up
+}
+
+// StoreOnMajority waits until a majority of p's replicas hold a record. Unlike [Reader.writeBack], it uses every replica that
+// accepts writes, so it is as available as a write.
+func (rd *Reader) StoreOnMajority(ctx context.Context, p quorum.Plan, key kv.Key, back WriteBack) error {
 	held := p.NewTally(quorum.Quorum)
-	for _, r := range latest {
-		if r.Err == nil && r.From == r.Owner && r.Record.Covers(found.Merged) {
+	for _, r := range back.Latest {
+		if r.Err == nil && r.From == r.Owner && r.Record.Covers(back.Record) {
 			held.Yes(r.From)
 		}
 	}
 	if held.Progress() == quorum.Reached {
 		return nil
 	}
-	found.Merged.NMax = max(found.Merged.NMax, uint8(max(p.N, p.MaxN))) // a node refuses a record of which it is not a replica
+	back.Record.NMax = max(back.Record.NMax, uint8(max(p.N, p.MaxN))) // a node refuses a record of which it is not a replica
+	req := message.StoreRequest{Key: key, Record: kv.AppendRecord(nil, back.Record), Drains: back.Drains}
 	lacking := slices.DeleteFunc(slices.Clone(held.Owners()), func(id kv.NodeID) bool { return held.HasReplied(id) || p.IsMarkedDown(id) })
 	calls := fanout.NewCalls[kv.NodeID, struct{}](rd.pool, len(lacking))
 	for _, id := range lacking {
-		calls.Go(id, func() (struct{}, error) { return struct{}{}, rd.sendMerged(ctx, key, found, id, nil) })
+		calls.Go(id, func() (struct{}, error) { return struct{}{}, rd.sendFound(ctx, *back.Source, id, req) })
 	}
 	if err := fanout.AwaitTally(ctx, p, calls, held, lacking); err != nil || held.Progress() == quorum.Reached {
 		return err
@@ -136,15 +145,20 @@ func (e *FewReplicasError) Error() string { return e.cause.Error() }
 // Unwrap returns the error for the client.
 func (e *FewReplicasError) Unwrap() error { return e.cause }
 
-// sendMerged writes the merged record to one replica. That repair is useful even after the read has returned,
-// so it continues until the read's deadline.
+// sendMerged writes the merged record to one replica.
 func (rd *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to kv.NodeID, session *message.Session) error {
-	req := message.StoreRequest{Key: key, Reap: found.ReapNumber(), Record: kv.AppendRecord(nil, found.Merged), Session: session}
+	return rd.sendFound(ctx, found, to, message.StoreRequest{Key: key, Record: kv.AppendRecord(nil, found.Merged), Session: session})
+}
+
+// sendFound writes a record that comes from the read found to one replica. That repair is useful even after the read has
+// returned, so it continues until the read's deadline.
+func (rd *Reader) sendFound(ctx context.Context, found Result, to kv.NodeID, req message.StoreRequest) error {
+	req.Reap = found.ReapNumber()
 	deadline, _ := ctx.Deadline()
 	ctx, cancel := context.WithDeadline(rd.pool.LifetimeFor(trace.From(ctx)), deadline) //nolint:contextcheck // the store may outlive the read
 	defer cancel()
 	return rd.pool.StoreRecord(ctx, found.Plan, to, req, func(d vclock.Dot) ([]byte, error) {
-		b, err := rd.FetchBlob(ctx, key, &found, d)
+		b, err := rd.FetchBlob(ctx, req.Key, &found, d)
 		return b.Data, err
 	})
 }

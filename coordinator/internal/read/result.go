@@ -119,24 +119,78 @@ func (res *Result) StaleOwners() []kv.NodeID {
 // lagging replica would return a token of several kilobytes.
 const maxReplacedAttempts = 16
 
-// findUnsettledAttempts returns the attempts at writes that some of the replies lack. An attempt that all replies of a
-// quorum have needs no mention, because every later quorum read meets a replica that knows its write id. The
-// values that the client receives come first, followed by the newest overwritten ones.
-func (res *Result) findUnsettledAttempts() []vclock.Attempt {
+// isFromMajority reports whether a majority of the replicas have replied. What they all have is then settled: every
+// later read of a majority meets a replica that has it.
+func (res *Result) isFromMajority() bool {
+	return !slices.ContainsFunc(res.Plan.Groups, func(group []kv.NodeID) bool {
+		replied := 0
+		for i := range res.Replies {
+			if r := &res.Replies[i]; r.Err == nil && r.From == r.Owner && slices.Contains(group, r.From) {
+				replied++
+			}
+		}
+		return 2*replied <= len(group)
+	})
+}
+
+func (res *Result) hasReplyWithout(has func(kv.Record) bool) bool {
+	return slices.ContainsFunc(res.Replies, func(r Reply) bool { return r.Err == nil && !has(r.Record) })
+}
+
+// ListUnsettledAttempts returns the attempts that a client's context must name, because a later read of a majority may
+// not learn their write IDs. The values that the client receives come first, followed by the newest overwritten ones
+// that some reply lacks.
+func (res *Result) ListUnsettledAttempts() []vclock.Attempt {
+	isMinority := !res.isFromMajority()
+	if res.Merged.Home != nil || (!isMinority && len(res.StaleOwners()) == 0) {
+		return nil
+	}
 	var live, replaced []vclock.Attempt
 	for _, write := range slices.Backward(res.Merged.IDs) {
 		for _, dot := range write.Dots {
+			isLive := res.Merged.Holds(dot)
 			list, limit := &replaced, maxReplacedAttempts
-			if res.Merged.Holds(dot) {
+			if isLive {
 				list, limit = &live, vclock.MaxAttempts
 			}
-			lacksIt := func(r Reply) bool { return r.Err == nil && !slices.Contains(r.Record.Attempts(write.ID), dot) }
-			if len(*list) < limit && slices.ContainsFunc(res.Replies, lacksIt) {
+			knowsIt := func(r kv.Record) bool { return slices.Contains(r.Attempts(write.ID), dot) }
+			if len(*list) < limit && !dot.IsMarker() && ((isMinority && isLive) || res.hasReplyWithout(knowsIt)) {
 				*list = append(*list, vclock.Attempt{WriteID: write.ID, Dot: dot})
 			}
 		}
 	}
 	return append(live, replaced[:min(len(replaced), vclock.MaxAttempts-len(live))]...)
+}
+
+// ListUnsettledIDs returns the write IDs in the merged record that a later read of a majority may not find.
+func (res *Result) ListUnsettledIDs() (ids []kv.WriteID) {
+	isMinority := !res.isFromMajority()
+	add := func(id kv.WriteID) {
+		if !id.IsZero() && (isMinority || res.hasReplyWithout(func(r kv.Record) bool { return len(r.Attempts(id)) > 0 })) {
+			ids = append(ids, id)
+		}
+	}
+	for _, write := range res.Merged.IDs {
+		add(write.ID)
+	}
+	for i := range res.Merged.Live {
+		if id := res.Merged.Live[i].Value.WriteID; id.Compare(res.Merged.IDFloor) <= 0 {
+			add(id)
+		}
+	}
+	return ids
+}
+
+// HasUnsettledLargeValue reports whether storing the merged record on a majority may take a copy of a large value.
+func (res *Result) HasUnsettledLargeValue() bool {
+	return slices.ContainsFunc(res.Merged.Live, func(v kv.Version) bool {
+		return v.Value.External && (!res.isFromMajority() || !res.IsInAllReplies(v.Dot))
+	})
+}
+
+// IsInAllReplies reports whether every replica that has replied holds the version d.
+func (res *Result) IsInAllReplies(d vclock.Dot) bool {
+	return !res.hasReplyWithout(func(r kv.Record) bool { return r.Holds(d) })
 }
 
 // shortfallError returns the error for a read that too few replicas have replied to.

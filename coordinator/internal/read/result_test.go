@@ -25,7 +25,7 @@ func TestUnsettledAttemptsFitIntoAToken(t *testing.T) {
 			}
 			res.Merged, _ = res.Merged.Put(value, seen, 1, func() vclock.Actor { return 1 }, time.Time{})
 		}
-		if got := len(res.findUnsettledAttempts()); got != c.want {
+		if got := len(res.ListUnsettledAttempts()); got != c.want {
 			t.Errorf("%d replaced and %d live attempts: the token names %d, want %d", c.replaced, c.live, got, c.want)
 		}
 	}

@@ -2,7 +2,6 @@ package write
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -54,15 +53,6 @@ func catchingUpError() error {
 	}
 }
 
-// errUnseen says that the client has seen writes that the local record lacks. The coordinator must first read
-// other replicas to learn the write IDs of those writes. Otherwise a late retry of one of them would look
-// new, and could replace newer values.
-//
-// If the read does not find the missing writes, the new write supersedes them anyway, because refusing it would let
-// one silent node block it. The client's token has the ids that only some replicas knew ([vclock.Token.Attempts]). If it
-// lacks one, no data is lost: a late retry appears as a sibling, until a replica that knows its ID is reached.
-var errUnseen = errors.New("the context covers writes that this replica lacks")
-
 // assignWrite applies a put or delete to the key's local record, and gives it a dot. It is called inside the
 // store's read-modify-write. After an error the record is unchanged, and the outcome is not_applied unless
 // the error says otherwise. now comes from the hybrid clock.
@@ -83,20 +73,15 @@ func assignWrite(in *Request, at message.SlotState, mint func() vclock.Actor, no
 }
 
 // assignDot adds the write to base as a new version, and removes the versions that it replaces. Those that the client has not seen stay
-// as siblings. If base already has the write's id, the request is a retry, and keeps the earlier version. incarnation changes whenever
-// the store restarts. The write then gets a new actor from mint, so a dot that was sent but never committed is not used again.
+// as siblings. A repeated attempt keeps the earlier version instead. incarnation changes whenever the store restarts.
+// The write then gets a new actor from mint, so a dot that was sent but never committed is not used again.
 func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vclock.Actor, now time.Time) (Assignment, error) {
-	if dots := base.Attempts(in.WriteID); len(dots) > 0 && !in.WriteID.IsZero() {
-		return repeatAssignment(in, base, dots[0], now)
-	}
-	if kept, _ := base.Answered(in.WriteID); string(kept) == refusalReply {
-		return Assignment{}, &kv.Error{Code: kv.CodePrecondition, Outcome: kv.NotApplied, Message: refusedBefore}
-	}
-	if err := in.CheckID(base, now); err != nil {
+	switch earlier, err := in.classifyAttempt(base, now); {
+	case err != nil:
 		return Assignment{}, err
-	}
-	if !in.Searched && in.needsOtherReplicas(base, now) {
-		return Assignment{}, errUnseen
+	case !earlier.IsZero():
+		base.NMax = max(base.NMax, uint8(in.MaxN))
+		return Assignment{record: base, dot: earlier, token: in.tokenAfter(base, earlier, now), repeated: true}, nil
 	}
 	values := base.View(in.policy.IsLWW(), now).Values()
 	if err := in.checkCondition(values); err != nil {
@@ -108,6 +93,9 @@ func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vcl
 		return Assignment{}, err
 	}
 	next, dot := live.Put(s, seen, incarnation, mint, in.forgetBefore(now))
+	if in.mayHideRivals() {
+		next = next.WithOverwrite(dot)
+	}
 	next = in.markRetry(in.replaceRetries(next))
 	// An overwrite leaves only concurrent values, which the next one replaces. The limits would make it fail on a busy key.
 	if err := checkKeyLimits(in.Key, base, next, cmp.Or(in.maxSiblings, message.SiblingsMax)); err != nil && !in.isMajorityOverwrite() {
@@ -125,34 +113,6 @@ func (in *Request) dropReplaced(base kv.Record, stamp kv.HLC) (kv.Record, vclock
 	keepExpiry := live.Told() != 0 && live.HasUnrecordedExpiry(stamp)
 	rest, seen := in.dropOverwritten(in.dropConfirmed(live, keepExpiry), keepExpiry)
 	return rest, seen, nil
-}
-
-// needsOtherReplicas reports whether the local record is not enough for the write.
-func (in *Request) needsOtherReplicas(base kv.Record, now time.Time) bool {
-	return !base.Clock.Dominates(in.Token.Seen) || in.mayRestartTTL(now) || in.isLongDelayed(now) ||
-		(in.isRetryableOverwrite() && in.mayBeLate(base, now))
-}
-
-// isLongDelayed reports whether a write with a majority is old enough to have been retried, replaced and forgotten while this node was
-// paused. Only the other replicas can tell, and they would take it for a new value.
-func (in *Request) isLongDelayed(now time.Time) bool {
-	return in.mayBeOlderThan(time.Second, now) && in.needsMajority()
-}
-
-// mayBeOlderThan reports whether another attempt may have been made more than age ago. An ID from the future hides a retry's age.
-func (in *Request) mayBeOlderThan(age time.Duration, now time.Time) bool {
-	return !in.WriteID.IsZero() && (now.Sub(in.issuedAt()) >= age || in.isEarlyRetry)
-}
-
-// replaceRetries removes from r the other copies of the writes that the client's token replaces, and keeps later
-// retries of those writes from adding new ones.
-func (in *Request) replaceRetries(r kv.Record) kv.Record {
-	for _, a := range in.Token.Attempts {
-		if a.WriteID != in.WriteID {
-			r = r.WithAttempt(a.WriteID, a.Dot)
-		}
-	}
-	return r
 }
 
 // namesValues reports whether the write's If-Match condition names the stored values by ETag, which shows
@@ -211,25 +171,6 @@ func (in *Request) replacedRange(base kv.Record) (seen vclock.Clock, upTo time.T
 	return in.Token.Seen.Merge(base.Clock), upTo
 }
 
-// forgetBefore returns a cutoff time. A record remembers recent write ids to recognize retries, and may
-// forget those from before the cutoff.
-//
-// The cutoff is based on this replica's clock or on the timestamp in this write's id, whichever is earlier.
-// So one fast clock cannot make the record forget an id too soon. For a write without an id, the cutoff is
-// the zero time, and nothing is forgotten.
-func (in *Request) forgetBefore(now time.Time) time.Time {
-	if in.WriteID.IsZero() {
-		return time.Time{}
-	}
-	if issued := in.issuedAt(); issued.Before(now) {
-		now = issued
-	}
-	return now.Add(-in.ClockOffset - message.WriteIDMemory)
-}
-
-// issuedAt returns when the write was first attempted, in hybrid time.
-func (in *Request) issuedAt() time.Time { return in.WriteID.Issued().Add(in.ClockOffset) }
-
 // checkCondition returns an error if the write's condition does not hold for values.
 func (in *Request) checkCondition(values []kv.Version) error {
 	c := in.Condition
@@ -246,70 +187,6 @@ func (in *Request) checkCondition(values []kv.Version) error {
 		e.Outcome = kv.Unknown
 	}
 	return e
-}
-
-// repeatAssignment returns the assignment for a retry, which keeps the dot of the first attempt.
-func repeatAssignment(in *Request, base kv.Record, dot vclock.Dot, now time.Time) (Assignment, error) {
-	at := slices.IndexFunc(base.Live, func(v kv.Version) bool { return v.Dot == dot })
-	if at >= 0 && !isSameWrite(in, base.Live[at].Value) {
-		return Assignment{}, &kv.Error{
-			Code: kv.CodeWriteIDReused, Outcome: kv.NotApplied,
-			Message: "the write id was already used for another value of this key: use a new id for a new write",
-		}
-	}
-	base.NMax = max(base.NMax, uint8(in.MaxN))
-	return Assignment{record: base, dot: dot, token: in.tokenAfter(base, dot, now), repeated: true}, nil
-}
-
-func isSameWrite(in *Request, s kv.Sibling) bool {
-	return (s.Kind == kv.KindTombstone) == in.Tombstone && s.Checksum == kv.Checksum(in.Value) && s.Length == uint64(len(in.Value))
-}
-
-// CheckID refuses a write whose id cannot be deduplicated safely. If the id is too old, the record may no
-// longer remember whether it was applied. An id from the future is refused too, because a record keeps only a
-// limited number of the newest ids, and future ones would crowd out the rest.
-func (in *Request) CheckID(base kv.Record, now time.Time) error {
-	id := in.clientID()
-	switch age := now.Sub(id.Issued().Add(in.ClockOffset)); {
-	case id.IsZero():
-		return nil
-	case age > message.WriteIDWindow:
-		return &kv.Error{
-			Code: kv.CodeWriteIDExpired, Outcome: kv.NotApplied,
-			Message: fmt.Sprintf("the write id was issued more than %v ago, so a retry cannot be distinguished from a new write: "+
-				"read the key to see whether an earlier attempt was applied, then write under a new id", message.WriteIDWindow),
-		}
-	case age < -message.WriteIDWindow:
-		return &kv.Error{
-			Code: kv.CodeWriteIDExpired, Outcome: kv.NotApplied,
-			Message: fmt.Sprintf("the write id was issued %v in the future: correct the client's clock, then write under a new id",
-				(-age).Round(time.Second)),
-		}
-	case id.Compare(base.IDFloor) <= 0 && !in.Fresh, base.MayHaveForgottenRetry(id, now.Add(-in.ClockOffset)), base.DroppedAnswer(id):
-		return forgottenIDError()
-	}
-	return nil
-}
-
-// forgottenIDError reports an unknown outcome, which stops the sender from trying another node. A node that never saw the other
-// attempt would apply the write again.
-func forgottenIDError() error {
-	return &kv.Error{
-		Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
-		Message: fmt.Sprintf("more than %d writes with newer ids have reached the key, so a retry cannot be distinguished "+
-			"from a new write: read the key to see whether an earlier attempt was applied, then write under a new id", kv.MaxIDs),
-	}
-}
-
-// markRetry returns r, which this attempt has written, with a marker if the first attempt may still arrive.
-func (in *Request) markRetry(r kv.Record) kv.Record {
-	if in.Fresh || !in.order.mayArriveLate(in.WriteID) {
-		return r
-	}
-	if in.isEarlyRetry {
-		return r.WithEarlyRetry(in.WriteID)
-	}
-	return r.WithLeaderlessRetry(in.WriteID)
 }
 
 // checkKeyLimits refuses a write that takes a key beyond the limits on siblings or size. A write that
@@ -339,11 +216,12 @@ func checkKeyLimits(key kv.Key, old, next kv.Record, maxSiblings int) error {
 //
 // Seen is what the client's next write replaces. It also covers the whole record, unless the record has a
 // visible value from another writer. The client has not seen that value, so Seen then stays as the client
-// sent it. Tombstones, expired values and values hidden by last-write-wins do not count as visible.
+// sent it. Tombstones, and values that are expired or hidden, do not count as visible.
 func (in *Request) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock.Token {
 	t := vclock.Token{Seen: in.Token.Seen, Floor: r.Clock.Merge(in.Token.Floor)}
+	hidden := r.ListHidden()
 	foreign := func(v kv.Version) bool {
-		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !in.isOwnVersion(v, dot)
+		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !in.isOwnVersion(v, dot) && !slices.Contains(hidden, v.Dot)
 	}
 	candidates := r.Live
 	if in.policy == bucket.LWW {

@@ -32,8 +32,7 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 	if pl.N < b.NOrDefault(wr.pool.Defaults.N) {
 		defer wr.announceSmallN(ctx, req.Put.Key.Bucket)
 	}
-	in := NewRequest(req, pl, &b)
-	in.ClockOffset, in.isEarlyRetry = wr.pool.Clock.Ahead(), !in.Fresh && wr.isEarly(in.WriteID)
+	in := wr.beginAttempt(req, pl, &b)
 
 	// 2. Decide what to read from other replicas first. A plain put plans no read.
 	reads := in.planRead(wr.pool.Self, wr.pool.Clock.Time())

@@ -23,12 +23,6 @@ import (
 // errExpired says that the key seems to have expired, and that the coordinator must first search for a renewal.
 var errExpired = errors.New("the key has expired on this replica")
 
-// mayRestartTTL reports whether a put with a TTL is so late that it must first search the replicas for its write id. Another
-// attempt may have been acknowledged, and have expired since. A second copy with a later timestamp would bring the value back.
-func (in *Request) mayRestartTTL(now time.Time) bool {
-	return in.TTL > 0 && in.mayBeOlderThan(message.MinTTL, now)
-}
-
 // searchForRenewal makes q, the read that precedes the write, ask all replicas, and count the key's items.
 func (wr *Writer) searchForRenewal(ctx context.Context, in *Request, q *read.Request) error {
 	defaults, err := wr.pool.ResolveOptions(in.Key, message.Options{N: in.N})
@@ -134,11 +128,4 @@ func (m *mutator) discardsExpired(held []kv.Record, next []mutatedRecord) bool {
 		}
 	}
 	return !held[0].Covers(next[0].record)
-}
-
-// replacesValue reports whether the mutation sets or removes the key's value, without building on the old one.
-func (m *mutator) replacesValue() bool {
-	return m.ReadSet == nil && slices.ContainsFunc(m.Ops, func(op message.Op) bool {
-		return op.Item.Kind == 0 && (op.Verb == message.VerbSet || op.Verb == message.VerbRemove)
-	})
 }

@@ -10,7 +10,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -53,7 +52,7 @@ func isOverloaded(err error) bool {
 }
 
 // mayMove reports whether a write should leave a replica as soon as its store is overdue. The write must be able to do without that
-// replica, and have the same effect at any other. An overwrite below a majority replaces only what its coordinator holds. Conditions and
+// replica, and have the same effect at any other. An overwrite below a majority may find only what its coordinator holds. Conditions and
 // mutations that clients send to one node are serialized by its store, and would run concurrently if some of them moved.
 func mayMove(p *message.Put, pl quorum.Plan) bool {
 	return p.Hedge != message.HedgeOff && len(p.Ops) == 0 && p.Condition.IsZero() &&
@@ -64,8 +63,7 @@ func mayMove(p *message.Put, pl quorum.Plan) bool {
 // the write should not even enter the queue.
 func (wr *Writer) chooseQueueLimit(ctx context.Context, p *message.Put, pl quorum.Plan) time.Duration {
 	limit := fanout.RescueDelay(ctx, 0) / 2 // give up before the node that forwarded the write tries another replica
-	// A sender of release 0.6 would not return to this node if the others refuse the write.
-	if !mayMove(p, pl) || wr.pool.OldestRelease() < release.V07 {
+	if !mayMove(p, pl) {
 		return limit
 	}
 	limit = min(limit, wr.pool.LimitHedgeDelay(wr.pool.Latencies.MoveDelay(wr.pool.Self, pl.Groups[0])))

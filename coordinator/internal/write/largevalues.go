@@ -60,17 +60,6 @@ func (in *Request) mayExcludeHolders(plan *readPlan) bool {
 	return plan.hasRead && in.order == (leaderless{}) && !needsAll && plan.refusal == nil && !confirmsExpiry && !in.isMinorityRetry()
 }
 
-// isMinorityRetry reports whether PreRead has an earlier attempt of a write below a majority. Another read may miss that attempt
-// although it was acknowledged, and the write would then be applied twice.
-func (in *Request) isMinorityRetry() bool {
-	for i := range len(in.PreRead.Items) + 1 {
-		if len(in.PreRead.RecordAt(i).Merged.Attempts(in.WriteID)) > 0 {
-			return !in.needsMajority()
-		}
-	}
-	return false
-}
-
 // copyOrPlanRead runs transfer, which copies the large value d unless d is zero. If that fails and the value's holders are disconnected
 // or too slow, it plans a read without them and returns nil. An error with another cause then recurs after that read.
 func (wr *Writer) copyOrPlanRead(

@@ -2,6 +2,7 @@ package write
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -20,6 +21,7 @@ import (
 //  3. The tombstone and the value merge as concurrent versions, so the value stays visible forever.
 //
 // If the read finds the write's ID, the request is a retry, and replaces nothing more. No clock takes part in either decision.
+// Below a majority, an overwrite reads the replicas that reply promptly.
 
 // needsMajority reports whether more than half of the key's own replicas must acknowledge the write.
 func (in *Request) needsMajority() bool { return !in.Sloppy && in.W.IsMajority(in.N) }
@@ -29,10 +31,48 @@ func (in *Request) isMajorityOverwrite() bool {
 	return in.Overwrite && len(in.Ops) == 0 && in.AtHome.Home == nil && in.needsMajority()
 }
 
+// mayHideRivals reports whether the write's value gets the flag of [kv.Record.WithOverwrite]. A context or a condition
+// asks for siblings. With its own n or in a linked bucket, a write can miss another that has ended long ago. A node of
+// release 0.7 would show other values, and so refuse the ETags of the upgraded nodes.
+func (in *Request) mayHideRivals() bool {
+	return in.isMajorityOverwrite() && !in.Tombstone && in.policy == bucket.Siblings && len(in.Token.Seen) == 0 && in.Condition.IsZero() &&
+		in.hasBucketN && !in.isLinked && in.isUpgraded
+}
+
 // isRetryableOverwrite reports whether the write is an overwrite that may have several attempts, and has no condition that names
 // what it replaces.
 func (in *Request) isRetryableOverwrite() bool {
 	return in.Overwrite && len(in.Ops) == 0 && !in.namesValues() && !in.Condition.IfAbsent && in.order.mayArriveLate(in.WriteID)
+}
+
+// replacesValue reports whether a mutation sets or removes the key's value, without building on the old one.
+func (in *Request) replacesValue() bool {
+	return in.ReadSet == nil && slices.ContainsFunc(in.Ops, func(op message.Op) bool {
+		return op.Item.Kind == 0 && (op.Verb == message.VerbSet || op.Verb == message.VerbRemove)
+	})
+}
+
+// isRetryableValueChange reports whether the write is a mutation that acts like a majority overwrite with an ID.
+func (in *Request) isRetryableValueChange() bool {
+	return in.replacesValue() && !in.createsValue() && in.needsMajority() && in.order.mayArriveLate(in.WriteID)
+}
+
+// errUnconfirmedValues says that a mutation must read again, and confirm that read as an overwrite does.
+var errUnconfirmedValues = errors.New("the replicas hold different values")
+
+// checkValuesSettled lets a mutation replace the key's values in base only if the replicas that it has read all hold them,
+// as does the local record held. That is the usual case, which saves the steps of [Writer.confirmRead].
+func (in *Request) checkValuesSettled(held, base kv.Record) error {
+	if !in.isRetryableValueChange() || in.confirmsValues || len(base.Attempts(in.WriteID)) > 0 {
+		return nil
+	}
+	isUnsettled := func(v kv.Version) bool {
+		return (v.Value.Kind == kv.KindValue || v.Value.Kind == kv.KindTombstone) && (!held.Holds(v.Dot) || !in.PreRead.IsInAllReplies(v.Dot))
+	}
+	if slices.ContainsFunc(base.Live, isUnsettled) {
+		return errUnconfirmedValues
+	}
+	return nil
 }
 
 // confirmRead makes sure that an overwrite may replace the versions in its PreRead, and then sets isConfirmed. The replies of a read
@@ -50,12 +90,12 @@ func (in *Request) isRetryableOverwrite() bool {
 //  2. The retry of A finds and replaces only B, and the retry of B only A.
 //  3. A retry is discarded if its first attempt was replaced, so both writes are lost.
 //
-// With both steps, a put replaces only writes that reached a majority before it did, and that order has no cycles. A delete needs
-// no write-back, because it may leave the key empty.
+// With both steps, an overwrite replaces only writes that a majority knew before it, and that order has no cycles. A
+// delete needs them too, or a cycle through it could keep a deleted value.
 func (wr *Writer) confirmRead(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) error {
 	found, now := in.PreRead, wr.pool.Clock.Time()
 	switch {
-	case !in.isRetryableOverwrite() || len(found.Merged.Live) == 0 || len(found.Merged.Attempts(in.WriteID)) > 0:
+	case (!in.isRetryableOverwrite() && !in.confirmsValues) || len(found.Merged.Live) == 0 || len(found.Merged.Attempts(in.WriteID)) > 0:
 		return nil
 	case in.needsMajority() && isUnanimous(found, pl, wr.pool.Self):
 		in.isConfirmed = true
@@ -64,7 +104,9 @@ func (wr *Writer) confirmRead(ctx context.Context, pl quorum.Plan, in *Request, 
 	case slices.ContainsFunc(found.Merged.Live, in.isSpared) && in.mayWaitForAll(now), in.looksOvertaken(now):
 		// Below a majority, only all replicas together can show that the write was never acknowledged.
 		q = q.BestEffort()
-		q.Need, q.Sloppy, q.Suffices = quorum.All, false, nil
+		if q.Need, q.Sloppy, q.Suffices = quorum.All, false, nil; !in.mayBeLate(found.Merged, now) {
+			q = wr.reader.LimitToPrompt(pl, q)
+		}
 	default:
 		return nil
 	}
@@ -73,7 +115,7 @@ func (wr *Writer) confirmRead(ctx context.Context, pl quorum.Plan, in *Request, 
 		return message.NotStarted(err)
 	}
 	if len(again.Merged.Attempts(in.WriteID)) > 0 {
-		in.PreRead = &again
+		again.Kinds, in.PreRead = found.Kinds, &again
 		return nil
 	}
 	in.isConfirmed = in.needsMajority() || again.Tally.Progress() == quorum.Reached
@@ -96,23 +138,51 @@ func isUnanimous(found *read.Result, pl quorum.Plan, self kv.NodeID) bool {
 // it can be copied, and the next read then shows that the replicas have moved on.
 const maxWriteBacks = 3
 
-// writeBackAndRead reads the replicas again. A majority put first waits until a majority holds the versions in its PreRead.
+// writeBackAndRead reads the replicas again. A majority overwrite first waits until a majority knows the writes in its
+// PreRead.
 func (wr *Writer) writeBackAndRead(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) (read.Result, error) {
-	latest := in.PreRead.Replies
+	back := in.planWriteBack(wr.pool.Clock.Time())
 	for tries := 1; ; tries++ {
 		var failure error
-		if !in.Tombstone && in.needsMajority() {
-			failure = wr.reader.StoreOnMajority(ctx, pl, in.Key, *in.PreRead, latest)
+		if !back.Record.Absent() {
+			failure = wr.reader.StoreOnMajority(ctx, pl, in.Key, back)
 		}
 		if failure != nil && tries == maxWriteBacks {
 			return read.Result{}, failure
+		}
+		if q.ItemQuery != nil {
+			q.ItemQuery = new(*q.ItemQuery) // Collect changes the query, which late calls may still use
 		}
 		again, err := wr.reader.Collect(ctx, pl, q)
 		if err != nil || failure == nil {
 			return again, err
 		}
-		latest = again.Replies
+		back.Latest = again.Replies
 	}
+}
+
+// planWriteBack returns what a majority must store before an overwrite replaces the versions in its PreRead. Only a write
+// that can still be retried can be part of a cycle, so the record is empty if a majority knows all of those.
+//
+// A large value is not copied only to be replaced. The replicas get a notice instead, for which a retry that cannot find
+// the value is refused. Release 0.7 ignores notices, so beside it a put copies the value after all.
+func (in *Request) planWriteBack(now time.Time) read.WriteBack {
+	found := in.PreRead
+	back := read.WriteBack{Source: found, Latest: found.Replies, Drains: !in.NeedsSpace()}
+	if !in.needsMajority() {
+		return back
+	}
+	usesNotices := found.HasUnsettledLargeValue() && (in.isUpgraded || in.OnlyRemoves())
+	for _, id := range found.ListUnsettledIDs() {
+		switch {
+		case now.Sub(id.Issued().Add(in.ClockOffset)) > message.WriteIDMemory:
+		case usesNotices:
+			back.Record = back.Record.WithNotice(id)
+		default:
+			back.Record = found.Merged
+		}
+	}
+	return back
 }
 
 // dropConfirmed removes from base the versions that [Writer.confirmRead] has confirmed. It does so by a merge, which subtracts the
@@ -152,28 +222,6 @@ func (in *Request) isSpared(v kv.Version) bool {
 // version under last write wins. With local_quorum, it must not wait for other zones whenever it meets a concurrent write.
 func (in *Request) mayWaitForAll(now time.Time) bool {
 	return in.Tombstone || (in.policy == bucket.Siblings && (!in.W.IsLocal() || in.mayBeOlderThan(time.Second, now)))
-}
-
-// overtakingTime is how old an overwrite must be before newer writes suggest that it was delayed. On a busy key, a younger one meets
-// such writes all the time, and must not wait for a silent replica because of them.
-const overtakingTime = 100 * time.Millisecond
-
-// looksOvertaken reports whether an overwrite below a majority has read writes that may have followed an acknowledged retry of it. The
-// read has ended with a majority of the replies, but that retry may be on only one of the other replicas.
-func (in *Request) looksOvertaken(now time.Time) bool {
-	isLater := func(v kv.Version) bool {
-		id := v.Value.WriteID
-		return isAfter(v.Value.Stamp, in.issuedAt()) && (id.IsZero() || id.Issued().After(in.WriteID.Issued()))
-	}
-	return in.mayBeOlderThan(overtakingTime, now) && !in.W.IsLocal() && in.hasReadQuorum() &&
-		slices.ContainsFunc(in.PreRead.Merged.Live, isLater)
-}
-
-// mayBeLate reports whether an overwrite below a majority should look for another attempt on the reachable replicas, before it
-// replaces the versions in base. A wrong client clock only costs that read.
-func (in *Request) mayBeLate(base kv.Record, now time.Time) bool {
-	hasNewer := isAfter(base.LatestStamp(), chooseEarlier(in.forwardedAt, in.issuedAt()))
-	return !in.Fresh || hasNewer || kv.IsEarly(in.WriteID, now.Add(-in.ClockOffset))
 }
 
 // chooseEarlier returns the earlier of two cutoffs. The zero time stands for no cutoff.

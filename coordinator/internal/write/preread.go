@@ -9,7 +9,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -21,6 +20,8 @@ type readPlan struct {
 	isDue   bool
 	query   read.Request
 	hasRead bool
+	// isPrompt makes the next read do without slow replicas.
+	isPrompt bool
 	// refusal is the error of a failed condition with an unknown outcome. It stands unless all replicas reply to the next read.
 	refusal error
 }
@@ -35,6 +36,8 @@ type readProgress struct {
 	Searched bool
 	// isConfirmed says that an overwrite may replace all versions in PreRead: see [Writer.confirmRead].
 	isConfirmed bool
+	// confirmsValues says that a mutation has found unsettled values, and then replaces only what it has read.
+	confirmsValues bool
 	// renewalQuorums are the replies that PreRead needs to confirm the key's expiry. It is nil unless that read has
 	// searched for a renewal: see [Writer.searchForRenewal].
 	renewalQuorums []quorum.Count
@@ -48,9 +51,9 @@ func (in *Request) planRead(self kv.NodeID, now time.Time) readPlan {
 		return readPlan{isDue: true, query: in.askForItems(q, self)}
 	case !in.Condition.IsZero():
 		return readPlan{isDue: true, query: q}
-	// At any w, a last-write-wins overwrite needs a later timestamp than the versions that only other replicas have so far.
-	case in.isMajorityOverwrite(), in.policy == bucket.LWW && in.Overwrite:
-		return readPlan{isDue: true, query: in.askAllReplicas(q, now)}
+	// At any w, an overwrite would otherwise leave the versions that only other replicas have, and a delete would do nothing.
+	case in.Overwrite:
+		return readPlan{isDue: true, query: in.askAllReplicas(q, now), isPrompt: !in.needsMajority() && !in.hidesItsAge(now)}
 	}
 	return readPlan{query: q}
 }
@@ -63,6 +66,8 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 	switch {
 	case errors.Is(refusal, errUnseen):
 		plan.query = in.askAllReplicas(plan.query, now)
+	case errors.Is(refusal, errUnconfirmedValues):
+		in.confirmsValues, plan.query.CountSelf, plan.query.ItemQuery = true, 0, new(*plan.query.ItemQuery)
 	case errors.Is(refusal, errExpired):
 		if err := wr.searchForRenewal(ctx, in, &plan.query); err != nil {
 			return err
@@ -102,9 +107,13 @@ func (in *Request) isConditionInDoubt(err error) bool {
 // readFirst makes the planned read, and stores its result in in.PreRead. It returns an error if the write must not go ahead, and may
 // plan another read.
 func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan) error {
-	plan.isDue, plan.hasRead = false, true
-	found, err := wr.readBeforeWrite(ctx, pl, in, plan.query)
-	in.PreRead, in.Searched, in.isConfirmed = &found, true, false
+	q, isPrompt := plan.query, plan.isPrompt
+	if plan.isDue, plan.hasRead, plan.isPrompt = false, true, false; isPrompt {
+		q = wr.reader.LimitToPrompt(pl, q)
+	}
+	found, err := wr.readBeforeWrite(ctx, pl, in, q)
+	in.PreRead, in.isConfirmed = &found, false
+	in.Searched = !isPrompt || (err == nil && in.hasReadQuorum())
 	if err == nil && plan.refusal != nil && found.Tally.Progress() != quorum.Reached {
 		return plan.refusal
 	}
@@ -187,6 +196,11 @@ func hasHalfReplied(found *read.Result) bool {
 // hasReadQuorum reports whether the read before the write has reached a quorum without fallback nodes.
 func (in *Request) hasReadQuorum() bool {
 	return in.PreRead != nil && in.PreRead.Recount(in.PreReadCount()).Progress() == quorum.Reached
+}
+
+// isAlone reports whether a mutation goes ahead although it may have missed writes that a majority has acknowledged.
+func (in *Request) isAlone() bool {
+	return in.PreRead != nil && !in.needsMajority() && in.PreRead.Recount(quorum.Quorum).Progress() != quorum.Reached
 }
 
 // readBeforeWrite reads the replicas on which a write depends. If the request has chosen its own n, the read includes the quorum of

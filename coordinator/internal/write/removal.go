@@ -67,7 +67,7 @@ func (m *mutator) chooseCutoff(held []kv.Record) time.Time {
 		return m.findAttemptTime(held)
 	case m.Fresh && m.mayMutateAlone() && !m.hasReadQuorum():
 		return m.forwardedAt
-	case m.Fresh:
+	case m.Fresh && !m.confirmsValues:
 		return time.Time{}
 	case m.ReadSet != nil: // a node has issued the script's id
 		return m.issuedAt()

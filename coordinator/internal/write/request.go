@@ -26,7 +26,8 @@ type Writer struct {
 // Reader is the part of [read.Reader] that reads the data on which a write depends.
 type Reader interface {
 	Collect(ctx context.Context, p quorum.Plan, q read.Request) (read.Result, error)
-	StoreOnMajority(ctx context.Context, p quorum.Plan, key kv.Key, found read.Result, latest []read.Reply) error
+	LimitToPrompt(p quorum.Plan, q read.Request) read.Request
+	StoreOnMajority(ctx context.Context, p quorum.Plan, key kv.Key, back read.WriteBack) error
 	FillKinds(ctx context.Context, o message.Options, key kv.Key, found *read.Result) error
 	FetchBlob(ctx context.Context, key kv.Key, known *read.Result, d vclock.Dot) (kv.Blob, error)
 	Probe(p quorum.Plan, key kv.Key, id kv.NodeID)
@@ -57,6 +58,9 @@ type Request struct {
 	policy      bucket.Policy
 	factors     bucket.Factors
 	isLinked    bool // the bucket is linked to another cluster: see links.go
+	hasBucketN  bool // the request has not chosen another n
+
+	isUpgraded bool // no node runs release 0.7
 
 	order  ordering   // how the write is ordered among the key's other writes: [leaderless], unless the bucket is linearizable
 	AtHome HomeFields // zero for a leaderless write
@@ -73,15 +77,18 @@ func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Reque
 	}
 	if r.Clock != 0 {
 		in.forwardedAt = r.Clock.Time()
-	} else if r.Fence.Digest != 0 { // beside release 0.6, a forwarded overwrite carries no other time
+	} else if r.Fence.Digest != 0 { // a node of release 0.7 sends no time until it knows that all others run that release
 		in.forwardedAt = r.Put.WriteID.Issued()
 	}
 	return in
 }
 
-// isEarly reports whether a retry gets the marker of [kv.Record.WithEarlyRetry]. Release 0.6 would overlook that marker.
-func (wr *Writer) isEarly(id kv.WriteID) bool {
-	return kv.IsEarly(id, wr.pool.Clock.Day()) && wr.pool.OldestRelease() >= release.V07
+// beginAttempt is [NewRequest], and adds what depends on this node's clock and cluster.
+func (wr *Writer) beginAttempt(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Request {
+	in := NewRequest(r, pl, b)
+	in.ClockOffset, in.isEarlyRetry = wr.pool.Clock.Ahead(), !in.Fresh && wr.isEarly(in.WriteID)
+	in.hasBucketN, in.isUpgraded = pl.N == b.NOrDefault(wr.pool.Defaults.N), wr.pool.OldestRelease() >= release.V08
+	return in
 }
 
 // RecordKeys returns the keys of the records that the write may change or must read. They are, in order: the

@@ -11,7 +11,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -35,6 +34,7 @@ func (wr *Writer) Route(ctx context.Context, p message.Put) (message.PutResult, 
 			if r.unrecorded != nil { // a repeated removal does not know what its first attempt has removed
 				done = *r.unrecorded
 			}
+			done.Token.Attempts = nameOwnAttempt(&p, &done)
 			return done, nil
 		}
 		if err = wr.pool.PrepareRestart(ctx, err, tries); err != nil {
@@ -297,7 +297,7 @@ func (r *router) startAttempt(ctx context.Context, pl quorum.Plan, to candidate)
 	}
 	req := r.buildRequest(pl, to)
 	to.sent = time.Now()
-	if len(r.put.Ops) > 0 || (r.put.Overwrite && r.wr.pool.OldestRelease() >= release.V07) {
+	if len(r.put.Ops) > 0 || r.put.Overwrite {
 		req.Clock = r.wr.pool.Clock.Now()
 	}
 	if to.fallbackFor != 0 {

@@ -1,0 +1,292 @@
+package write
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// All attempts under one write ID must count as one write. This file decides whether an attempt is new, repeats an
+// earlier one, or must be refused because nobody can tell. It also says when the other replicas must be asked first,
+// and what a new attempt leaves behind for the others to find. kv/DESIGN.md lists that evidence.
+
+// classifyAttempt decides what a put or delete is to the record base. It returns the dot of the attempt that the write
+// repeats, or zero if the write is new. The error is errUnseen if other replicas must be read first, and otherwise
+// refuses the write.
+func (in *Request) classifyAttempt(base kv.Record, now time.Time) (earlier vclock.Dot, err error) {
+	if dots := base.Attempts(in.WriteID); len(dots) > 0 && !in.WriteID.IsZero() {
+		return dots[0], in.checkSameWrite(base, dots[0])
+	}
+	if kept, _ := base.Answered(in.WriteID); string(kept) == refusalReply {
+		return earlier, &kv.Error{Code: kv.CodePrecondition, Outcome: kv.NotApplied, Message: refusedBefore}
+	}
+	if err := in.CheckID(base, now); err != nil {
+		return earlier, err
+	}
+	if !in.Searched && in.needsOtherReplicas(base, now) {
+		return earlier, errUnseen
+	}
+	return earlier, nil
+}
+
+// checkSameWrite refuses a write whose ID belongs to another value, which base holds under the given dot.
+func (in *Request) checkSameWrite(base kv.Record, dot vclock.Dot) error {
+	at := slices.IndexFunc(base.Live, func(v kv.Version) bool { return v.Dot == dot })
+	if at < 0 {
+		return nil
+	}
+	s := &base.Live[at].Value
+	if (s.Kind == kv.KindTombstone) == in.Tombstone && s.Checksum == kv.Checksum(in.Value) && s.Length == uint64(len(in.Value)) {
+		return nil
+	}
+	return &kv.Error{
+		Code: kv.CodeWriteIDReused, Outcome: kv.NotApplied,
+		Message: "the write id was already used for another value of this key: use a new id for a new write",
+	}
+}
+
+// CheckID refuses a write whose id cannot be deduplicated safely. If the id is too old, the record may no
+// longer remember whether it was applied. An id from the future is refused too, because a record keeps only a
+// limited number of the newest ids, and future ones would crowd out the rest.
+func (in *Request) CheckID(base kv.Record, now time.Time) error {
+	id := in.clientID()
+	switch age := now.Sub(id.Issued().Add(in.ClockOffset)); {
+	case id.IsZero():
+		return nil
+	case age > message.WriteIDWindow:
+		return &kv.Error{
+			Code: kv.CodeWriteIDExpired, Outcome: kv.NotApplied,
+			Message: fmt.Sprintf("the write id was issued more than %v ago, so a retry cannot be distinguished from a new write: "+
+				"read the key to see whether an earlier attempt was applied, then write under a new id", message.WriteIDWindow),
+		}
+	case age < -message.WriteIDWindow:
+		return &kv.Error{
+			Code: kv.CodeWriteIDExpired, Outcome: kv.NotApplied,
+			Message: fmt.Sprintf("the write id was issued %v in the future: correct the client's clock, then write under a new id",
+				(-age).Round(time.Second)),
+		}
+	case id.Compare(base.IDFloor) <= 0 && !in.Fresh, base.MayHaveForgottenRetry(id, now.Add(-in.ClockOffset)), base.DroppedAnswer(id):
+		return forgottenIDError()
+	case (in.isMajorityOverwrite() || in.isRetryableValueChange()) && base.HasNotice(id):
+		return errBeingReplaced
+	}
+	return nil
+}
+
+// forgottenIDError reports an unknown outcome, which stops the sender from trying another node. A node that never saw the other
+// attempt would apply the write again.
+func forgottenIDError() error {
+	return &kv.Error{
+		Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
+		Message: fmt.Sprintf("more than %d writes with newer ids have reached the key, so a retry cannot be distinguished "+
+			"from a new write: read the key to see whether an earlier attempt was applied, then write under a new id", kv.MaxIDs),
+	}
+}
+
+// errBeingReplaced refuses an overwrite whose other attempt is known only from a notice: see [Request.planWriteBack].
+// The replica that holds that attempt, or has stored its successor, accepts the write as a repeat.
+var errBeingReplaced = &kv.Error{
+	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+	Message: "another attempt at this write is being replaced, and no replica that has it replied: " +
+		"repeat the request under the same write id, or read the key",
+}
+
+// isRepeat reports whether an earlier attempt has applied the operation to r. The argument live is the
+// unexpired part of r.
+func (m *mutator) isRepeat(op *message.Op, r, live kv.Record) (bool, error) {
+	switch op.Verb {
+	case message.VerbResend:
+		return !r.Absent(), nil
+	case message.VerbExpire:
+		return m.isExpiryRepeat(r, live)
+	case message.VerbSet, message.VerbRemove:
+		if !m.WriteID.IsZero() && len(r.Attempts(m.WriteID)) > 0 {
+			return true, nil
+		}
+		return m.isWrittenAfterClear(live), m.CheckID(r, m.author.Stamp.Time())
+	default:
+		return false, nil
+	}
+}
+
+// isExpiryRepeat is [mutator.isRepeat] for a change of the key's expiry.
+func (m *mutator) isExpiryRepeat(r, live kv.Record) (bool, error) {
+	switch {
+	case !m.tracksExpiry(): // without the write id, only a newer expiry shows that this one is outdated
+		return slices.ContainsFunc(live.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd && m.author.Late(v) }), nil
+	case len(r.Attempts(m.WriteID)) > 0:
+		return true, nil
+	case r.MayHaveForgottenRetry(m.WriteID, m.now.Time().Add(-m.ClockOffset)):
+		return false, forgottenIDError()
+	case m.Fresh:
+		return false, nil
+	}
+	return false, m.CheckID(r, m.author.Stamp.Time())
+}
+
+// tracksExpiry reports whether a change of the key's expiry must leave the write id in the key's record, so that other
+// attempts recognize it. A new value or tombstone there carries the id itself, and a script has a receipt.
+func (m *mutator) tracksExpiry() bool {
+	return !m.WriteID.IsZero() && m.ReadSet == nil &&
+		!slices.ContainsFunc(m.Ops, func(op message.Op) bool { return op.Item.Kind == 0 && op.Verb != message.VerbExpire })
+}
+
+// isIncrementRepeat is [mutator.isRepeat] for an increment of counter. An earlier attempt has left a receipt.
+func (m *mutator) isIncrementRepeat(counter, receipt kv.Record) (bool, error) {
+	if len(receipt.Increments()) > 0 {
+		return true, nil
+	}
+	if m.Fresh { // a retry would have left the receipt, however many ids the counter has forgotten
+		counter.IDFloor = kv.WriteID{}
+	}
+	return false, m.CheckID(counter, m.author.Stamp.Time())
+}
+
+var errAttemptedAtHome = &kv.Error{
+	Code: kv.CodeNotReady, Outcome: kv.Unknown, RetryAfter: time.Second,
+	Message: "another attempt has reached the key's home, but this node has not learned yet that the bucket has homes: " +
+		"repeat the request under the same write id, or read the key",
+}
+
+// checkAttemptAtHome keeps a node from applying a mutation twice when it does not know yet that the bucket is
+// linearizable. It returns an error if a record holds a reply under the mutation's write id, because that
+// shows that the key's leader has already applied the mutation.
+func (in *Request) checkAttemptAtHome(records []kv.Record) error {
+	for i := range records {
+		if _, answered := records[i].Answered(in.WriteID); answered {
+			return errAttemptedAtHome
+		}
+	}
+	return nil
+}
+
+// errUnseen says that the local record is not enough for the write, so the coordinator must first read other replicas.
+// They may have another attempt at it. Or the client has seen writes that the record lacks, and a late retry of one of
+// those would look new unless the record learns its ID.
+//
+// If the read does not find the missing writes, the new write supersedes them anyway, because refusing it would let
+// one silent node block it. The client's token has the IDs that may not be on a majority ([vclock.Token.Attempts]).
+var errUnseen = errors.New("the write depends on what other replicas hold")
+
+// needsOtherReplicas reports whether the local record is not enough for the write.
+func (in *Request) needsOtherReplicas(base kv.Record, now time.Time) bool {
+	return !base.Clock.Dominates(in.Token.Seen) || in.mayRestartTTL(now) || in.isLongDelayed(now) ||
+		(in.isRetryableOverwrite() && in.mayBeLate(base, now))
+}
+
+// isLongDelayed reports whether a write with a majority is old enough to have been retried, replaced and forgotten while this node was
+// paused. Only the other replicas can tell, and they would take it for a new value.
+func (in *Request) isLongDelayed(now time.Time) bool {
+	return in.mayBeOlderThan(time.Second, now) && in.needsMajority()
+}
+
+// mayRestartTTL reports whether a put with a TTL is so late that it must first search the replicas for its write id. Another
+// attempt may have been acknowledged, and have expired since. A second copy with a later timestamp would bring the value back.
+func (in *Request) mayRestartTTL(now time.Time) bool {
+	return in.TTL > 0 && in.mayBeOlderThan(message.MinTTL, now)
+}
+
+// mayBeLate reports whether an overwrite below a majority should wait for slow replicas, which may have another attempt,
+// before it replaces the versions in base. A wrong client clock only costs that wait.
+func (in *Request) mayBeLate(base kv.Record, now time.Time) bool {
+	hasNewer := isAfter(base.LatestStamp(), chooseEarlier(in.forwardedAt, in.issuedAt()))
+	return in.hidesItsAge(now) || (hasNewer && in.mayBeOlderThan(overtakingTime, now))
+}
+
+// hidesItsAge reports whether the write is a retry, or has an ID from the future. Another attempt may then be of any age.
+func (in *Request) hidesItsAge(now time.Time) bool {
+	return !in.Fresh || kv.IsEarly(in.WriteID, now.Add(-in.ClockOffset))
+}
+
+// overtakingTime is how old an overwrite must be before newer writes suggest that it was delayed. On a busy key, a younger one meets
+// such writes all the time, and must not wait for a silent replica because of them.
+const overtakingTime = 100 * time.Millisecond
+
+// looksOvertaken reports whether an overwrite below a majority has read writes that may have followed an acknowledged retry of it. The
+// read has ended with a majority of the replies, but that retry may be on only one of the other replicas.
+func (in *Request) looksOvertaken(now time.Time) bool {
+	isLater := func(v kv.Version) bool {
+		id := v.Value.WriteID
+		return isAfter(v.Value.Stamp, in.issuedAt()) && (id.IsZero() || id.Issued().After(in.WriteID.Issued()))
+	}
+	return in.mayBeOlderThan(overtakingTime, now) && !in.W.IsLocal() && in.hasReadQuorum() &&
+		slices.ContainsFunc(in.PreRead.Merged.Live, isLater)
+}
+
+// mayBeOlderThan reports whether another attempt may have been made more than age ago. An ID from the future hides a retry's age.
+func (in *Request) mayBeOlderThan(age time.Duration, now time.Time) bool {
+	return !in.WriteID.IsZero() && (now.Sub(in.issuedAt()) >= age || in.isEarlyRetry)
+}
+
+// issuedAt returns when the write was first attempted, in hybrid time.
+func (in *Request) issuedAt() time.Time { return in.WriteID.Issued().Add(in.ClockOffset) }
+
+// isMinorityRetry reports whether PreRead has an earlier attempt of a write below a majority. Another read may miss that attempt
+// although it was acknowledged, and the write would then be applied twice.
+func (in *Request) isMinorityRetry() bool {
+	for i := range len(in.PreRead.Items) + 1 {
+		if len(in.PreRead.RecordAt(i).Merged.Attempts(in.WriteID)) > 0 {
+			return !in.needsMajority()
+		}
+	}
+	return false
+}
+
+// markRetry returns r, which this attempt has written, with markers if the first attempt may still arrive.
+func (in *Request) markRetry(r kv.Record) kv.Record {
+	if in.Fresh || !in.order.mayArriveLate(in.WriteID) {
+		return r
+	}
+	if in.isUpgraded { // every cycle of writes includes a retry, and ends before the retry's ID is forgotten
+		r = r.WithRestorable(r.LatestStamp().Time().Add(message.WriteIDMemory))
+	}
+	if in.isEarlyRetry {
+		return r.WithEarlyRetry(in.WriteID)
+	}
+	return r.WithLeaderlessRetry(in.WriteID)
+}
+
+// isEarly reports whether a retry gets the marker of [kv.Record.WithEarlyRetry].
+func (wr *Writer) isEarly(id kv.WriteID) bool { return kv.IsEarly(id, wr.pool.Clock.Day()) }
+
+// replaceRetries removes from r the other copies of the writes that the client's token replaces, and keeps later
+// retries of those writes from adding new ones.
+func (in *Request) replaceRetries(r kv.Record) kv.Record {
+	for _, a := range in.Token.Attempts {
+		if a.WriteID != in.WriteID {
+			r = r.WithAttempt(a.WriteID, a.Dot)
+		}
+	}
+	return r
+}
+
+// nameOwnAttempt returns the attempts for the context in the response to p. Below a majority, the client's next write
+// may reach no replica that has p, and a retry of p would then take that write for an older one.
+func nameOwnAttempt(p *message.Put, done *message.PutResult) []vclock.Attempt {
+	isSettled := !p.Sloppy && p.W.IsMajority(p.N)
+	if isSettled || done.WriteID.IsZero() || done.Dot.IsZero() || !done.Token.Seen.Covers(done.Dot) {
+		return nil
+	}
+	return []vclock.Attempt{{WriteID: done.WriteID, Dot: done.Dot}}
+}
+
+// forgetBefore returns a cutoff time. A record remembers recent write ids to recognize retries, and may
+// forget those from before the cutoff.
+//
+// The cutoff is based on this replica's clock or on the timestamp in this write's id, whichever is earlier.
+// So one fast clock cannot make the record forget an id too soon. For a write without an id, the cutoff is
+// the zero time, and nothing is forgotten.
+func (in *Request) forgetBefore(now time.Time) time.Time {
+	if in.WriteID.IsZero() {
+		return time.Time{}
+	}
+	if issued := in.issuedAt(); issued.Before(now) {
+		now = issued
+	}
+	return now.Add(-in.ClockOffset - message.WriteIDMemory)
+}
