@@ -1,0 +1,197 @@
+package write
+
+import (
+	"math/bits"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// The types of writes, by their effect.
+const (
+	valueKinds     = "POBNTS"
+	dataKinds      = valueKinds + "I"
+	replacingKinds = "ODBNTS" // these replace whatever they find
+	removingKinds  = "XDL"
+	expiringKinds  = "TEF"
+)
+
+// checkHistory checks the states that include the newest attempt. The others were checked before that attempt.
+func (s *search) checkHistory(h *history, states []replica) {
+	s.checkRepeat(h)
+	complete := make([]replica, 0, 16)
+	for _, r := range states {
+		s.checkState(h, r)
+		if int(r.from) == 1<<h.n-1 {
+			s.checkComplete(h, r)
+			complete = append(complete, r)
+		}
+	}
+	// Anti-entropy, with all old messages delivered again, must lead from every complete state to the same one.
+	for i := 0; i < len(complete) && len(complete) > 1; i++ {
+		for pass, old := 0, (replica{}); complete[i] != old && pass < 8; pass++ {
+			old = complete[i]
+			for _, other := range h.states {
+				complete[i] = s.merge(complete[i], other)
+			}
+		}
+		s.require(complete[i] == complete[0], "the replicas do not converge", h, complete[i])
+	}
+}
+
+// checkRepeat checks that the newest attempt has not overlooked a write whose client had seen its value.
+func (s *search) checkRepeat(h *history) {
+	a := &h.attempts[h.n-1]
+	for i := range h.writesOf(a.base.from).all {
+		isOverlooked := h.writes[i].context.shown.has(a.write) && h.writes[a.write].kind.is(valueKinds)
+		s.require(!isOverlooked || h.hasForgot, "a write is applied again on top of the one that has replaced it", h, a.stored)
+	}
+}
+
+// checkState checks a state that some replica may hold, or some read may return.
+func (s *search) checkState(h *history, r replica) {
+	v, included := s.view(r, endOfHistory), h.writesOf(r.from)
+	s.require(!r.isAsymmetric, "a merge is not commutative", h, r)
+	isComplete := int(r.from) == 1<<h.n-1 // until then, the receipt of an increment may be on its way
+	s.require(v.doubled == 0 || (!isComplete && v.doubled&^h.selectWrites("I") == 0), "a write counts twice", h, r)
+	s.require(v.shown != 0 || h.selectWrites(removingKinds+expiringKinds) != 0, "a key that nobody has deleted is empty", h, r)
+	for i := range (v.shown & h.selectWrites("L")).all {
+		s.require(bits.OnesCount8(uint8(r.from&h.writes[i].attempts)) < 2, "a withdrawn lock returns", h, r)
+	}
+	if h.hasMinority || h.hasForgot || h.majority.from&^r.from != 0 {
+		return
+	}
+	s.require(len(r.own.Live) > 0 || s.isMixed, "writes replace each other under majorities", h, r)
+	for i := range included.all { // a majority may return r after this write was acknowledged
+		s.require(v.shown&h.listReplaced(i) == 0, "a replaced value returns under majorities", h, r)
+	}
+}
+
+// listReplaced returns the writes that write i must replace, if all use majorities.
+func (h *history) listReplaced(i int) set {
+	if w := &h.writes[i]; w.kind.is(replacingKinds) {
+		return w.after
+	}
+	return h.writes[i].context.shown &^ h.selectWrites("I") // a write may leave a counter that has grown since its read
+}
+
+// listDisplaced returns the writes that write i may replace or hide.
+func (s *search) listDisplaced(h *history, i int) (writes set) {
+	w := &h.writes[i]
+	if !w.kind.is(replacingKinds) && (!s.lastWriteWins || !w.kind.is(valueKinds)) {
+		return h.writesOf(w.context.source.from) &^ (1 << i)
+	}
+	for j := range h.nWrites {
+		// A delayed attempt may displace a later write unless both have a majority: see docs/guarantees.md. A majority
+		// overwrite in a bucket with siblings never does.
+		isExposed := !h.writes[j].kind.hasMajority() && (s.lastWriteWins || w.kind.is("S"))
+		mayBeLate := w.isRetried() && (!w.kind.hasMajority() || isExposed)
+		if j != i && (mayBeLate || !h.writes[j].after.has(i)) {
+			writes |= 1 << j
+		}
+	}
+	return writes
+}
+
+// checkComplete checks a state that includes all attempts, and treats every write as acknowledged.
+func (s *search) checkComplete(h *history, r replica) {
+	v := s.view(r, endOfHistory)
+	// A missing write needs a chain of replacements that ends in a visible write, a delete or an expiry.
+	explained := v.shown | h.selectWrites(removingKinds) | h.listExpired()
+	excused := explained
+	for range h.nWrites {
+		for i := range h.nWrites {
+			if excused |= s.listDisplaced(h, i); explained.has(i) {
+				explained |= s.listDisplaced(h, i)
+			}
+		}
+	}
+	data := h.selectWrites(dataKinds)
+	s.require(data&^excused == 0, "a write is lost", h, r)
+	// Otherwise writes that have replaced each other are lost beside an unrelated sibling: see docs/guarantees.md.
+	s.require(data&^explained == 0 || h.hasMinority || h.hasForgot, "writes replace each other under majorities", h, r)
+
+	var overwrites set
+	for i := range (v.shown & h.selectWrites("OBN")).all {
+		if w := &h.writes[i]; w.kind.hasMajority() && !s.isMixed && w.id.Compare(r.own.IDFloor) > 0 {
+			overwrites |= 1 << i
+		}
+	}
+	s.require(bits.OnesCount8(uint8(overwrites)) < 2, "majority overwrites leave siblings", h, r)
+	s.checkCounter(h, r, v)
+	s.checkExpiries(h, r, v)
+	s.checkLaterChanges(h, r, v)
+}
+
+// listExpired returns the writes that may have expired by the end of the history.
+func (h *history) listExpired() set {
+	var last time.Time
+	for a := range h.attemptsOf(h.selectWrites(expiringKinds)).all {
+		if end := timeOfAttempt(a).Add(h.kindOf(a).ttl()); end.After(last) {
+			last = end
+		}
+	}
+	var older set
+	for a := 0; a < h.n && timeOfAttempt(a).Before(last); a++ {
+		older |= 1 << a
+	}
+	return h.writesOf(older)
+}
+
+// checkCounter checks that increments add to a number that a majority had acknowledged before them.
+func (s *search) checkCounter(h *history, r replica, v view) {
+	values := h.selectWrites(valueKinds)
+	for i := range h.selectWrites("I").all {
+		if values&^h.listMajorityWrites(h.writes[i].after) != 0 {
+			return
+		}
+	}
+	s.require(v.shown&values == 0 || v.single&values != 0 || h.selectWrites(expiringKinds) != 0, "an increment hides a counter's value", h, r)
+}
+
+func (h *history) listMajorityWrites(among set) (writes set) {
+	for i := range among.all {
+		if h.writes[i].kind.hasMajority() {
+			writes |= 1 << i
+		}
+	}
+	return writes
+}
+
+// checkExpiries checks that an expiry with a majority removes its own value, and what a majority had acknowledged before.
+func (s *search) checkExpiries(h *history, r replica, v view) {
+	for i := range h.listMajorityWrites(h.selectWrites(expiringKinds)).all {
+		if !s.mayExtend(h, i) {
+			s.require(v.shown&(h.listMajorityWrites(h.writes[i].after)|1<<i) == 0, "expired data returns", h, r)
+		}
+	}
+}
+
+// mayExtend reports whether another write may extend or remove the expiry that write i sets. A renewal may do so in
+// time, and so may any write with a majority that is concurrent.
+func (s *search) mayExtend(h *history, i int) bool {
+	w := &h.writes[i]
+	end := timeOfAttempt(bits.Len8(uint8(w.attempts)) - 1).Add(w.kind.ttl())
+	for a := range h.n {
+		j, k := h.attempts[a].write, h.kindOf(a)
+		isConcurrent := (!w.after.has(j) || h.writes[j].isRetried()) && !h.writes[j].after.has(i)
+		isInTime := timeOfAttempt(a).Before(end) && (!w.after.has(j) || !k.hasMajority())
+		if j != i && ((k.is("EFR") && isInTime) || (k.hasMajority() && isConcurrent)) {
+			return true
+		}
+	}
+	return false
+}
+
+// checkLaterChanges checks that visible values do not depend on a sibling's absence or on remembered IDs.
+func (s *search) checkLaterChanges(h *history, r replica, v view) {
+	if r.later == nil {
+		unrelated := kv.ValueOf([]byte("0"))
+		unrelated.Stamp = kv.Instant(endOfHistory.UnixMilli())
+		own, _ := kv.Record{}.Put(unrelated, nil, 1, func() vclock.Actor { return 2 * maxSearchAttempts }, time.Time{})
+		r.later = []replica{{contents: s.mergeContents(r.contents, &contents{own: own})}, {contents: s.forgetIDs(r.contents, baseTime.Add(time.Hour))}}
+	}
+	s.require(s.lastWriteWins || v.shown&^s.view(r.later[0], endOfHistory).shown == 0, "an unrelated sibling displaces a value", h, r)
+	s.require(s.view(r.later[1], endOfHistory).shown == v.shown, "forgetting the IDs changes the values", h, r)
+}
