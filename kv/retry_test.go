@@ -1,8 +1,13 @@
 package kv
 
 import (
+	"slices"
 	"testing"
 	"time"
+
+	"pgregory.net/rapid"
+
+	"github.com/starling-kv/starling/vclock"
 )
 
 func TestRetryMarkerLastsAsLongAsIDs(t *testing.T) {
@@ -42,5 +47,67 @@ func TestCycleOfThreeWritesLeavesValue(t *testing.T) {
 		if len(r.Live) != 1 || r.Live[0].Value.WriteID != idOf(1) {
 			t.Errorf("the record holds %v, want the last write", r.Live)
 		}
+	}
+}
+
+// overwriteAs returns r after the given actor has replaced all its versions with the write number n.
+func overwriteAs(r Record, actor vclock.Actor, n int) Record {
+	s := value("v", idOf(n))
+	s.Stamp = r.LatestStamp().Next(time.UnixMilli(int64(actor)))
+	r, _ = r.Put(s, r.Clock, session, fixedActor(actor), time.Time{})
+	return r
+}
+
+// TestRingsOfRetriesConverge lets each replica replace one write with the next, in a ring, and then merges at random.
+// Merge is not associative on such records.
+func TestRingsOfRetriesConverge(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		ring := make([]Record, rapid.IntRange(2, 6).Draw(t, "replicas"))
+		for i := range ring {
+			actor := vclock.Actor(i + 1)
+			ring[i] = overwriteAs(overwriteAs(Record{}, actor, i+1), actor, (i+1)%len(ring)+1).WithRestorable(time.UnixMilli(1000))
+		}
+		sent := slices.Clone(ring)
+		for range rapid.IntRange(0, 40).Draw(t, "merges") {
+			to := rapid.IntRange(0, len(ring)-1).Draw(t, "receiver")
+			ring[to] = ring[to].Merge(sent[rapid.IntRange(0, len(sent)-1).Draw(t, "message")])
+			if sent = append(sent, ring[to]); !ring[to].Shows(0) {
+				t.Fatalf("the record is empty: %+v", ring[to])
+			}
+		}
+		for range 2 * len(ring) {
+			for i := range ring {
+				ring[i] = ring[i].Merge(ring[(i+1)%len(ring)])
+			}
+		}
+		for _, r := range ring {
+			if !r.Shows(0) || r.Hash() != ring[0].Hash() {
+				t.Fatalf("the replicas hold %v and %v, want the same value", r.Live, ring[0].Live)
+			}
+		}
+	})
+}
+
+// TestCycleBesideSharedSibling checks that a sibling which both sides hold does not count as the successor of a cycle.
+func TestCycleBesideSharedSibling(t *testing.T) {
+	a, b := overwriteAs(overwriteAs(Record{}, 1, 1), 1, 2), overwriteAs(overwriteAs(Record{}, 2, 2), 2, 1)
+	other := overwriteAs(Record{}, 3, 3)
+	if r := a.Merge(other).Merge(b.Merge(other)); len(r.Live) != 3 {
+		t.Errorf("the record holds only %v", r.Live)
+	}
+}
+
+// TestExpiryAfterDeleteRestoresNothing deletes each of two siblings at another replica, and sets an expiry there.
+func TestExpiryAfterDeleteRestoresNothing(t *testing.T) {
+	both := overwriteAs(Record{}, 1, 1).Merge(overwriteAs(Record{}, 2, 2)).WithRestorable(time.UnixMilli(1000))
+	both.Mine = Mine{}
+	deleteAndExpire := func(writer vclock.Actor) Record {
+		mint := fixedActor(writer + 2)
+		r, _ := both.Put(Sibling{Kind: KindTombstone}, vclock.Clock{{Actor: writer, Counter: 1}}, session, mint, time.Time{})
+		r, _ = r.Expire(5000, Author{Stamp: Instant(10), Session: session, Mint: mint})
+		return r
+	}
+	if r := deleteAndExpire(1).Merge(deleteAndExpire(2)); r.Shows(0) {
+		t.Errorf("a deleted value has returned: %v", r.Live)
 	}
 }

@@ -254,6 +254,47 @@ func TestConcurrentOverwritesLeaveValue(t *testing.T) {
 	})
 }
 
+// TestConcurrentOverwritesShowOneValue sends a write through every node at the same instant. A context, a condition or a
+// replication factor of its own keeps a write's siblings.
+func TestConcurrentOverwritesShowOneValue(t *testing.T) {
+	for name, c := range map[string]struct {
+		adjust      func(p *coordinator.Put, read coordinator.GetResult)
+		hasSiblings bool
+	}{
+		"overwrite":    {func(*coordinator.Put, coordinator.GetResult) {}, false},
+		"without IDs":  {func(p *coordinator.Put, _ coordinator.GetResult) { p.WriteID = kv.WriteID{} }, false},
+		"with context": {func(p *coordinator.Put, read coordinator.GetResult) { p.Token = read.Token }, true},
+		"with own n":   {func(p *coordinator.Put, _ coordinator.GetResult) { p.N = 4 }, true},
+		"with condition": {func(p *coordinator.Put, _ coordinator.GetResult) {
+			p.Condition = message.Condition{IfMatchAny: true}
+		}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+				s.must(s.put(0, coordinator.Put{Value: []byte("old"), Options: coordinator.Options{W: quorum.All}}))
+				var read coordinator.GetResult
+				s.must(s.callCoordinator(s.replicas[0], func(ctx context.Context, co *coordinator.Coordinator) (err error) {
+					read, err = co.Get(ctx, coordinator.Get{Key: s.subject})
+					return err
+				}))
+				s.net.AddDelay(5 * time.Millisecond)
+				for i, m := range s.machines {
+					p := overwriteWith(strconv.Itoa(i))
+					p.WriteID, p.FirstAttempt = s.newID(0), true
+					c.adjust(&p, read)
+					s.beginPut(m, p)
+				}
+				s.wait(time.Second)
+				record, _, err := s.replicas[0].process.Replica().Inspect(s.subject)
+				s.must(err)
+				if got := s.readValues(0); len(record.Live) < 2 || len(got) == 0 || (len(got) > 1) != c.hasSiblings {
+					t.Errorf("the key stores %d values, and shows %q", len(record.Live), got)
+				}
+			})
+		})
+	}
+}
+
 // TestClearFindsMissedItems deletes a collection with a low r, which a bucket may have as its default.
 func TestClearFindsMissedItems(t *testing.T) {
 	playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
@@ -458,11 +499,12 @@ func TestPutBelowMajoritySparesLaterValue(t *testing.T) {
 	})
 }
 
-// TestOverwriteWritesBackFirst watches a replica that has missed a value. It must store that value before the one that replaces it.
+// TestOverwriteWritesBackFirst watches a replica that has missed a value whose write can be retried. It must store
+// that value before the one that replaces it.
 func TestOverwriteWritesBackFirst(t *testing.T) {
 	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
 		s.missWrites()
-		s.must(s.put(0, overwriteWith("old")))
+		s.must(s.put(0, coordinator.Put{Value: []byte("old"), WriteID: s.newID(0)}))
 		s.net.AddLag(virtual.Link{From: s.replicas[1].id, To: s.replicas[2].id}, 100*time.Millisecond)
 		s.beginPut(s.replicas[2], coordinator.Put{Value: []byte("new"), Overwrite: true, WriteID: s.newID(0)})
 		var held []string

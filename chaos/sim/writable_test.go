@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )
@@ -96,11 +97,17 @@ func (s *overwriteScene) putLargeSibling() (done coordinator.PutResult) {
 	s.must(s.callCoordinator(s.replicas[0], func(ctx context.Context, c *coordinator.Coordinator) (err error) {
 		p := coordinator.Put{Key: s.subject, Value: []byte("seen"), Options: coordinator.Options{W: quorum.One}}
 		done, err = c.Put(ctx, p)
-		p.Value = make([]byte, kv.InlineLimit+1)
+		p.Value, p.WriteID, p.FirstAttempt = make([]byte, kv.InlineLimit+1), s.newID(0), true
 		_, largeErr := c.Put(ctx, p)
 		return errors.Join(err, largeErr)
 	}))
 	return done
+}
+
+// meetOldRelease makes a replica believe that a node runs release 0.7. Its overwrites then copy the large values that they
+// replace, instead of leaving a notice.
+func (s *overwriteScene) meetOldRelease(replica int) {
+	s.replicas[replica].process.NoteRelease(transport.Hello{Node: s.findForwarder().id, Release: release.V07})
 }
 
 // TestWriteOutlivesHolderOfLargeValue loses the only replica with a large value, just after a write has read that replica's record.
@@ -125,6 +132,7 @@ func TestWriteOutlivesHolderOfLargeValue(t *testing.T) {
 				if done := s.putLargeSibling(); c.hasContext {
 					c.put.Token = done.Token
 				}
+				s.meetOldRelease(1)
 				c.put.WriteID = s.newID(-c.delay)
 				if s.must(s.put(1, c.put)); !isLost {
 					t.Error("the write has not asked for the large value")
@@ -183,6 +191,7 @@ func TestWriteAwaitsSlowLargeValue(t *testing.T) {
 				}
 				s.putLargeSibling()
 				s.wait(100 * time.Millisecond)
+				s.meetOldRelease(1)
 				c.put.Value, c.put.Timeout, c.put.WriteID = []byte("new"), timeout, s.newID(-2*time.Second)
 				if s.must(s.put(1, c.put)); !isSlow {
 					t.Error("the write has not asked for the large value")
@@ -289,7 +298,7 @@ func TestConcurrentOverwritesIgnoreSiblingLimit(t *testing.T) {
 		}
 		resume()
 		s.wait(stepGap)
-		s.expectValues("0", "1", "2", "3", "4")
+		s.expectValues("4")
 	})
 }
 
@@ -305,8 +314,8 @@ func TestExpireAndClearOnOneReplica(t *testing.T) {
 					_, err = c.Clear(ctx, coordinator.Mutation{Key: s.subject, Options: o, WriteID: s.newID(-time.Minute)}, kv.ItemHash)
 				}
 				got, readErr := c.Query(ctx, coordinator.Query{Key: s.subject, Options: o, PrecedesWrite: true})
-				if got.Expiry != 0 {
-					t.Error("the empty key has kept its expiry")
+				if got.Expiry == 0 {
+					t.Error("the key has lost its expiry, although the other replicas may have items")
 				}
 				return errors.Join(err, readErr)
 			}))

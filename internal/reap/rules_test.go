@@ -537,3 +537,37 @@ func TestSiblingOutlivesUnconfirmedExpiry(t *testing.T) {
 		t.Errorf("got %+v, want only the value without a TTL", r)
 	}
 }
+
+// TestCollectionUncoversNoValue collects a record in which an overwrite that has expired, or whose ID is due to be
+// forgotten, hides another. A copy that misses a round is merged in again.
+func TestCollectionUncoversNoValue(t *testing.T) {
+	loser := siblingSpec{written: ago(time.Hour), id: idAt(ago(time.Hour))}
+	for name, expires := range map[string]time.Time{"expiry": ago(30 * time.Minute), "fold": {}} {
+		winner := siblingSpec{written: ago(time.Hour), id: idAt(ago(59 * time.Minute)), expires: expires, concurrent: true}
+		r := recordOf(append(slices.Repeat([]siblingSpec{{written: ago(2 * time.Hour)}}, 20), loser, winner)...)
+		r = r.WithOverwrite(r.Live[0].Dot).WithOverwrite(r.Live[1].Dot)
+		want, rules := r.View(false, noon).Count(), Rules{}.withDefaults()
+		for range 3 {
+			it, _ := rules.evaluate(subject{key: kv.Key{Bucket: "b", Name: "k"}, record: r}, noon)
+			next := r.Reaped(it.Reaping)
+			if got := max(next.View(false, noon).Count(), next.Merge(r).View(false, noon).Count()); got != want {
+				t.Fatalf("%s: after %+v, the key shows %d values instead of %d", name, it.Reaping, got, want)
+			}
+			r = next
+		}
+		if len(r.Live) != want || r.ClockSize() > 1 {
+			t.Errorf("%s: the record still has the siblings %v and the clock %v", name, r.Live, r.Clock)
+		}
+	}
+}
+
+// TestFlagsCauseNoScan checks that a key which each replica has overwritten does not look like one to be trimmed.
+func TestFlagsCauseNoScan(t *testing.T) {
+	r := overwrittenRecord(2, siblingSpec{written: ago(time.Hour)})
+	for _, d := range firstDots(1, 2, 3) {
+		r = r.WithOverwrite(d)
+	}
+	if !(Rules{}).withDefaults().isPermanent(&r) {
+		t.Errorf("the record with the clock %v would be scanned", r.Clock)
+	}
+}

@@ -78,7 +78,7 @@ func decisionBugs() []plantedBug {
 		{
 			name: "a late write forgets to search for its other attempts", breaks: "an expired key stays expired",
 			pkg: "./chaos/sim", test: "TestLateAttemptDoesNotRestartTTL",
-			file: "coordinator/internal/write/expiry.go",
+			file: "coordinator/internal/write/retry.go",
 			old:  "return in.TTL > 0 &&",
 			new:  "return false &&",
 		},

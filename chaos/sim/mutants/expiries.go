@@ -34,8 +34,8 @@ func unconfirmedExpiryBugs() []plantedBug {
 			name: "a query overlooks an unconfirmed expiry before a TTL", breaks: "expired data stays expired",
 			pkg: "./chaos/sim", test: "TestTTLAfterUnconfirmedExpiry",
 			file: "kv/expiry.go",
-			old:  "advanceCut(explicit, now)",
-			new:  "advanceCut(0*explicit, now)",
+			old:  "max(r.findExplicitOver(explicit, now)",
+			new:  "max(r.findExplicitOver(0*explicit, now)",
 		},
 		{
 			name: "a put overlooks a sibling after an unconfirmed expiry", breaks: "concurrent writes are both kept",

@@ -10,7 +10,7 @@ func hedgingBugs() []plantedBug {
 	}
 	return []plantedBug{
 		plant("a write is forwarded without a ping", hides, "TestWriteAvoidsPausedCoordinator", edit{ping, "len(ids) < 2", "true"}),
-		plant("a write waits for an overdue store", hides, "TestWriteLeavesStalledStore", edit{hedging, "< release.V07", "> release.V06"}),
+		plant("a write waits for an overdue store", hides, "TestWriteLeavesStalledStore", edit{hedging, "if !mayMove(p, pl) {", "if true {"}),
 		plant("a late write gets a second coordinator", isSame, "TestSlowCoordinatorGetsNoRival",
 			edit{routing, "fanout.RescueDelay(ctx, r.wr.pool.LongestRoundTrip(pl))", "fanout.HedgeCap"}),
 		plant("a refusal shortens the next coordinator's time", isSame, "TestRefusalRestartsTheWait",

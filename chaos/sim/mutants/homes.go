@@ -204,7 +204,7 @@ func switchBugs() []plantedBug {
 		{
 			name: "a replica without homes ignores a home's reply", breaks: "an increment counts once while homes are turned on",
 			pkg: coordinator, test: "TestRetryAtReplicaWithoutHomes",
-			file: "coordinator/internal/write/mutator.go",
+			file: "coordinator/internal/write/retry.go",
 			old:  "Answered(in.WriteID); answered {",
 			new:  "Answered(in.WriteID); answered && false {",
 		},
@@ -458,7 +458,7 @@ func homeBugs() []plantedBug {
 		{
 			name: "a dropped reply leaves no trace", breaks: "a late attempt at a command is refused once its reply is dropped",
 			pkg: coordinator, test: "TestVeryLateAttemptIsNotDone",
-			file: "coordinator/internal/write/assign.go",
+			file: "coordinator/internal/write/retry.go",
 			old:  ", base.DroppedAnswer(id):",
 			new:  ":",
 		},

@@ -60,7 +60,7 @@ func bugs() []plantedBug {
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		logProofBugs(), copyBugs(),
 		matchBugs(), batchBugs(), transitionBugs(), lostVoteBugs(), overwriteBugs(), largeValueBugs(), availabilityBugs(), markerBugs(),
-		decisionBugs(), hedgingBugs(),
+		cycleBugs(), hidingBugs(), loneWriteBugs(), decisionBugs(), hedgingBugs(),
 		earlyIDBugs(),
 		spaceBugs(), quotaBugs(), linkSetupBugs(),
 		slotBugs(),
@@ -210,8 +210,8 @@ func requestBugs() []plantedBug {
 		{
 			name: "a write's token covers unseen siblings", breaks: "a token covers only the values that the client has seen",
 			file: "coordinator/internal/write/assign.go",
-			old:  "		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !in.isOwnVersion(v, dot)\n",
-			new:  "		return false\n",
+			old:  "		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !in.isOwnVersion(v, dot) &&",
+			new:  "		return false &&",
 		},
 		{
 			name: "a retry counts as a new write", breaks: "a retry adds no sibling and restores no replaced value",
@@ -409,7 +409,7 @@ func retryBugs() []plantedBug {
 			name: "a token names only the newest write ids", breaks: "a retry brings nothing back",
 			pkg: "./chaos/sim", test: "TestDeleteCoversRetryAtOtherReplicas",
 			file: "coordinator/internal/read/result.go",
-			old:  "if res.Merged.Holds(dot) {",
+			old:  "if isLive {",
 			new:  "if false {",
 		},
 		{
@@ -436,7 +436,7 @@ func retryBugs() []plantedBug {
 		{
 			name: "an expiry with a forgotten id applies to a newer value", breaks: spares,
 			pkg: "./chaos/sim", test: "TestExpiryAfterItsIDIsForgotten",
-			file: "coordinator/internal/write/mutator.go",
+			file: "coordinator/internal/write/retry.go",
 			old:  "r.MayHaveForgottenRetry(m.WriteID, m.now.Time().Add(-m.ClockOffset))",
 			new:  "false",
 		},

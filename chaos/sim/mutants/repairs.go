@@ -150,8 +150,8 @@ func repairBugs() []plantedBug {
 		{
 			name: "clock compaction removes a live dot", breaks: "compaction keeps the actors of live values",
 			file: "kv/reap.go",
-			old:  "		needed = append(needed, v.Dot.Actor)",
-			new:  "		needed = append(needed, v.Dot.Actor-1)",
+			old:  "needed = append(needed, v.Dot.Actor,",
+			new:  "needed = append(needed, v.Dot.Actor-1,",
 		},
 		{
 			name: "a reap number learned elsewhere counts as a confirmation", breaks: "only the confirmation itself may raise the number",
@@ -170,8 +170,8 @@ func repairBugs() []plantedBug {
 		{
 			name: "an expired value is returned", breaks: "expired values are invisible",
 			file: "kv/record.go",
-			old:  "		case r.isGone(&v.Value, since) || !overridden && v.Value.Expired(now):",
-			new:  "		case r.isGone(&v.Value, since) || !overridden && v.Value.Expires < 0:",
+			old:  "		case r.isGone(&v, since) || !overridden && v.Value.Expired(now):",
+			new:  "		case r.isGone(&v, since) || !overridden && v.Value.Expires < 0:",
 			and:  []edit{{"kv/record.go", " && !r.Live[0].Value.Expired(now) {", " {"}},
 		},
 		{

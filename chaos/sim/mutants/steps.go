@@ -50,7 +50,7 @@ func stepBugs() []plantedBug {
 		{
 			name: "a batch of writes erases the trace of a retry", breaks: "a delayed first attempt is not applied after its retry",
 			pkg: "./coordinator", test: "TestFirstAttemptAfterForgottenRetry",
-			file: "coordinator/internal/write/assign.go",
+			file: "coordinator/internal/write/retry.go",
 			old:  " base.MayHaveForgottenRetry(id, now.Add(-in.ClockOffset)),",
 			new:  "",
 		},

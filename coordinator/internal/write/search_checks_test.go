@@ -1,6 +1,7 @@
 package write
 
 import (
+	"cmp"
 	"math/bits"
 	"time"
 
@@ -63,6 +64,10 @@ func (s *search) checkState(h *history, r replica) {
 		return
 	}
 	s.require(len(r.own.Live) > 0 || s.isMixed, "writes replace each other under majorities", h, r)
+	if !s.lastWriteWins && v.stored&^h.selectWrites("OB") == 0 && h.selectWrites(expiringKinds+"I") == 0 {
+		s.winners[v.stored] = cmp.Or(s.winners[v.stored], v.shown)
+		s.require(s.winners[v.stored] == v.shown, "the visible overwrite depends on which attempts have arrived", h, r)
+	}
 	for i := range included.all { // a majority may return r after this write was acknowledged
 		s.require(v.shown&h.listReplaced(i) == 0, "a replaced value returns under majorities", h, r)
 	}

@@ -55,6 +55,7 @@ type contents struct {
 // view is what clients see. Write number i has the value or amount 4 to the power of i, so a sum shows its terms.
 type view struct {
 	shown, doubled set
+	stored         set // the writes whose values the record holds, visible or not
 	single         set // the writes in the one value that a counter's client gets
 }
 
@@ -168,6 +169,12 @@ func (c *searchCluster) view(r replica, at time.Time) view {
 		sum += decodeValue(value)
 	}
 	v.shown, v.doubled = splitSum(sum)
+	for _, value := range r.own.Live {
+		if value.Value.Kind == kv.KindValue {
+			write, _ := splitSum(decodeValue(value))
+			v.stored |= write
+		}
+	}
 	if latest, total, _ := production.Single(); total != nil {
 		v.single, _ = splitSum(decodeValue(kv.Version{Value: kv.ValueOf(total)}))
 	} else {

@@ -126,6 +126,7 @@ type search struct {
 	*searchCluster
 
 	buffers   [maxSearchAttempts][]replica
+	winners   [1 << maxSearchWrites]set // the visible write for each set of concurrent overwrites
 	histories int
 	failures  map[string]failure
 }

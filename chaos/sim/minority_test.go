@@ -1,0 +1,182 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/sim/virtual"
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/transport"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// The scenes in this file have requests that reach fewer than a majority of the replicas.
+
+// TestRetrySparesWriteWithItsContext replaces a value that only an isolated replica holds, and then repeats the write of that value.
+func TestRetrySparesWriteWithItsContext(t *testing.T) {
+	for _, source := range []string{"read", "response"} {
+		t.Run(source, func(t *testing.T) {
+			playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+				heal, a := s.isolate(2), overwriteWith("a")
+				a.Key, a.W, a.WriteID, a.FirstAttempt = s.subject, quorum.One, s.newID(0), true
+				var token vclock.Token
+				s.must(s.callCoordinator(s.replicas[2], func(ctx context.Context, c *coordinator.Coordinator) error {
+					done, err := c.Put(ctx, a)
+					if token = done.Token; err != nil || source == "response" {
+						return err
+					}
+					got, err := c.Get(ctx, coordinator.Get{Key: s.subject, Options: coordinator.Options{R: quorum.One}})
+					token = got.Token
+					return err
+				}))
+				s.must(s.put(0, coordinator.Put{Value: []byte("b"), Token: token, WriteID: s.newID(0)}))
+				a.W, a.FirstAttempt = quorum.Quorum, false
+				s.must(s.put(0, a))
+				heal()
+				s.wait(30 * time.Second)
+				s.expectValues("b")
+			})
+		})
+	}
+}
+
+func TestLoneIncrementKeepsCounterValue(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		heal := s.isolate(2)
+		s.must(s.mutate(0, quorum.Quorum, coordinator.Op{Verb: coordinator.VerbSet, Value: []byte("100")}))
+		for range 2 {
+			s.must(s.mutate(2, quorum.One, addTo(kv.Item{}, -1)))
+		}
+		heal()
+		s.expectCounter(kv.Item{}, "98")
+		s.must(s.mutate(0, quorum.All, addTo(kv.Item{}, -1)))
+		s.expectCounter(kv.Item{}, "97")
+		s.expectValues("97")
+	})
+}
+
+// TestLoneIncrementKeepsExpiry adds to a counter that has expired unnoticed. Further increments must not make the record grow.
+func TestLoneIncrementKeepsExpiry(t *testing.T) {
+	for _, ttl := range []time.Duration{0, time.Hour} {
+		for _, counter := range []kv.Item{{}, hashField(0)} {
+			playRenewalScene(t, bucket.Change{Properties: bucket.Properties{TTL: ttl}}, func(base *renewalScene) {
+				s := &overwriteScene{renewalScene: base}
+				s.must(s.mutate(2, quorum.All, addTo(counter, 20)))
+				heal := s.isolate(2)
+				s.setExpiry()
+				s.wait(2 * renewalTTL)
+				for range 10 {
+					s.must(s.mutate(2, quorum.One, addTo(counter, 1)))
+				}
+				record, _, err := s.replicas[2].process.Replica().Inspect(counter.Of(s.subject))
+				if s.must(err); len(record.Live) > 3 {
+					t.Errorf("the counter has %d siblings, want at most two sums and an expiry", len(record.Live))
+				}
+				heal()
+				s.expectCounter(counter, "10")
+			})
+		}
+	}
+}
+
+// TestDefaultTTLOfLoneReplica creates a key at a replica that has missed its first life. The new data gets the default TTL.
+func TestDefaultTTLOfLoneReplica(t *testing.T) {
+	const ttl = time.Minute
+	playRenewalScene(t, bucket.Change{Properties: bucket.Properties{TTL: ttl}}, func(base *renewalScene) {
+		s := &overwriteScene{renewalScene: base}
+		heal := s.isolate(2)
+		s.must(s.mutate(0, quorum.Quorum, addTo(hashField(0), 20)))
+		s.setExpiry()
+		s.wait(2 * renewalTTL)
+		s.must(s.mutate(2, quorum.One, addTo(hashField(0), 1)))
+		heal()
+		s.expectCounter(hashField(0), "1")
+		s.wait(ttl)
+		s.expectCounter(hashField(0), "")
+	})
+}
+
+func TestLoneRemovalKeepsExpiry(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		expire := coordinator.Op{Verb: coordinator.VerbExpire, Ends: time.Now().Add(time.Minute).UnixMilli()}
+		s.must(s.mutate(0, quorum.All, addTo(hashField(1), 1), expire))
+		heal := s.isolate(2)
+		s.must(s.mutate(0, quorum.Quorum, addTo(hashField(0), 1)))
+		s.must(s.mutate(2, quorum.One, coordinator.Op{Verb: coordinator.VerbRemove, Item: hashField(1)}))
+		heal()
+		s.expectCounter(hashField(0), "1")
+		s.wait(time.Minute)
+		s.expectCounter(hashField(0), "")
+	})
+}
+
+func TestOverwriteBelowMajorityReadsReplicas(t *testing.T) {
+	for _, o := range []coordinator.Options{{W: quorum.One}, {Sloppy: true}} {
+		forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
+			s.missWrites()
+			s.must(s.put(0, overwriteWith("old")))
+			s.wait(10 * time.Millisecond)
+			p.Options, p.WriteID, p.FirstAttempt = o, s.newID(0), true
+			s.must(s.put(2, p))
+			s.wait(time.Second)
+			s.expectValues(want...)
+		})
+	}
+}
+
+// TestOverwriteBelowMajorityLeavesSilentReplicas stalls the other replicas. Only the first overwrite has to find that out.
+func TestOverwriteBelowMajorityLeavesSilentReplicas(t *testing.T) {
+	for _, w := range []quorum.Count{quorum.One, quorum.LocalQuorum} {
+		forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, _ []string) {
+			s.wait(stepGap)
+			s.stall(2, 0)
+			s.stall(2, 1)
+			for i := range 10 {
+				limit, begun := 10*time.Millisecond, time.Now()
+				if i == 0 && w == quorum.One {
+					limit = 100 * time.Millisecond
+				}
+				p.W, p.WriteID, p.FirstAttempt = w, s.newID(0), true
+				if s.must(s.put(2, p)); time.Since(begun) > limit {
+					s.t.Errorf("overwrite %d with w=%v took %v, want at most %v", i, w, time.Since(begun), limit)
+				}
+				s.wait(300 * time.Millisecond)
+			}
+		})
+	}
+}
+
+// TestOverwriteCopiesNoLargeValue replaces a large value that only one of the two reachable replicas has.
+func TestOverwriteCopiesNoLargeValue(t *testing.T) {
+	for _, hasID := range []bool{false, true} {
+		for i, p := range append(listRemovals(), overwriteWith("new")) {
+			t.Run(fmt.Sprint(hasID, i), func(t *testing.T) {
+				playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+					s.missWrites()
+					old := coordinator.Put{Value: make([]byte, kv.InlineLimit+1)}
+					if hasID {
+						old.WriteID = s.newID(0)
+					}
+					s.must(s.put(0, old))
+					s.isolate(0)
+					s.net.Drops = func(_ virtual.Link, m transport.Method) bool {
+						if m == methodValue {
+							t.Error("a node has asked for the large value")
+						}
+						return false
+					}
+					p.WriteID, p.FirstAttempt = s.newID(0), true
+					s.must(s.put(2, p))
+					if got := s.readValues(1); len(got) > 1 || (len(got) == 1 && got[0] != "new") {
+						t.Errorf("the key has %d values, and still the large one", len(got))
+					}
+				})
+			})
+		}
+	}
+}

@@ -1,0 +1,102 @@
+package main
+
+// site is a test that catches planted bugs.
+type site struct{ pkg, test string }
+
+// The exhaustive search catches most bugs in the rules of kv/DESIGN.md.
+var bySearch = site{"./coordinator/internal/write", "TestEveryHistory"}
+
+func byScene(test string) site { return site{"./chaos/sim", test} }
+
+func (s site) plant(name, breaks, file, old, replacement string) plantedBug {
+	return plantedBug{name: name, breaks: breaks, pkg: s.pkg, test: s.test, file: file, old: old, new: replacement}
+}
+
+// cycleBugs lists bugs with retried writes that replace each other.
+func cycleBugs() []plantedBug {
+	const merge, retry, overwrite = "kv/retry.go", "coordinator/internal/write/retry.go", "coordinator/internal/write/overwrite.go"
+	const neverEmpty, staysWithdrawn = "a key that nobody has deleted is never empty", "a withdrawn lock does not return"
+	const noCycle, staysDeleted = "writes with a majority never replace each other", "deleted data stays deleted"
+	return []plantedBug{
+		bySearch.plant("cycle: a merge restores no value", neverEmpty, merge, "return v, ok && ", "return v, false && ok && "),
+		bySearch.plant("cycle: a retry does not allow restoring", neverEmpty, retry, "if in.isUpgraded {", "if false {"),
+		bySearch.plant("cycle: a later merge drops what was kept", neverEmpty, merge, "return r.Clock.Counter(keptRetries) != 0 &&", "return false &&"),
+		site{"./kv", "TestCycleBesideSharedSibling"}.plant("cycle: a shared sibling counts as a successor", "an acknowledged write is not lost",
+			merge, "return losesOwn(a, b) && ", "return false && losesOwn(a, b) && "),
+		bySearch.plant("cycle: a merge restores a value beside release 0.7", staysWithdrawn, retry, "if in.isUpgraded {", "if true {"),
+		bySearch.plant("cycle: a withdrawal leaves no tombstone", staysWithdrawn,
+			"coordinator/internal/write/mutator.go", "next = m.author.NoteWithdrawal(next)", "_ = next"),
+		site{"./kv", "TestExpiryAfterDeleteRestoresNothing"}.plant("cycle: an expiry replaces a tombstone", staysDeleted,
+			"kv/expiry.go", "(by.Home && isDelete(&v.Value))", "isDelete(&v.Value)"),
+		bySearch.plant("cycle: a read of a minority names no write ID", sparesLater,
+			"coordinator/internal/read/result.go", "(isMinority && isLive)", "false"),
+		byScene("TestRetrySparesWriteWithItsContext").plant("cycle: the response to a write below a majority names no write ID", sparesLater,
+			"coordinator/internal/write/routing.go", "done.Token.Attempts = nameOwnAttempt(&p, &done)", ""),
+		bySearch.plant("cycle: a delete skips its write-back", noCycle, overwrite, "	if !in.needsMajority() {\n		return back", "	if !in.needsMajority() || in.Tombstone {\n		return back"),
+		bySearch.plant("cycle: a large value is replaced without a notice", noCycle, overwrite, "back.Record = back.Record.WithNotice(id)", ""),
+		bySearch.plant("cycle: a retry ignores its notice", noCycle, retry, "&& base.HasNotice(id):", "&& false:"),
+		byScene("TestOverwriteCopiesNoLargeValue").plant("cycle: an overwrite copies the large value that it replaces", staysWritable,
+			overwrite, "usesNotices := ", "usesNotices := false && "),
+		bySearch.plant("cycle: a mutation replaces values that only a minority has", noCycle, overwrite, "return errUnconfirmedValues", "return nil"),
+		bySearch.plant("cycle: a mutation replaces values that have arrived after its read", sparesLater,
+			"coordinator/internal/write/removal.go", "m.Fresh && !m.confirmsValues", "m.Fresh"),
+	}
+}
+
+// hidingBugs lists bugs in how one of several concurrent overwrites hides the others.
+func hidingBugs() []plantedBug {
+	const flags, overwrite = "kv/flags.go", "coordinator/internal/write/overwrite.go"
+	const oneValue, keepsSiblings = "concurrent majority overwrites show one value", "other concurrent writes keep their siblings"
+	const notLost, staysHidden = "an acknowledged write is not lost", "a hidden value does not appear by itself"
+	scene, unit := byScene("TestConcurrentOverwritesShowOneValue"), site{bySearch.pkg, "TestOverwritesThatKeepSiblings"}
+	return []plantedBug{
+		bySearch.plant("hiding: an overwrite gets no flag", oneValue, "coordinator/internal/write/assign.go", "if in.mayHideRivals() {", "if false {"),
+		bySearch.plant("hiding: the latest timestamp wins", "a duplicate changes nothing", flags, "if s.WriteID.IsZero() {", "if true {"),
+		bySearch.plant("hiding: an overwrite below a majority competes", notLost, overwrite,
+			"return in.isMajorityOverwrite() && !in.Tombstone", "return in.Overwrite && !in.Tombstone"),
+		bySearch.plant("hiding: a write whose ID is forgotten wins", notLost, flags, "isRemembered := ", "isRemembered := true || "),
+		bySearch.plant("hiding: a value that has expired hides a later one", notLost, flags, "return w.Value.Expires != 0 && ", "return false && "),
+		site{"./kv", "TestRunOfFlagsEndsAtPlainValue"}.plant("hiding: a run of flags includes a plain value", keepsSiblings,
+			flags, "length = min(length, d.Counter-v.Dot.Counter)", ""),
+		scene.plant("hiding: an overwrite with a context competes", keepsSiblings, overwrite, "len(in.Token.Seen) == 0 && ", ""),
+		scene.plant("hiding: a conditional overwrite competes", keepsSiblings, overwrite, "in.Condition.IsZero() &&\n", "\n"),
+		scene.plant("hiding: an overwrite with its own n competes", keepsSiblings, overwrite, "in.hasBucketN && ", ""),
+		unit.plant("hiding: an overwrite in a linked bucket competes", keepsSiblings, overwrite, "!in.isLinked && ", ""),
+		unit.plant("hiding: an overwrite beside release 0.7 competes", "all nodes show the same ETag", overwrite, "&& in.isUpgraded\n", "\n"),
+		bySearch.plant("hiding: forgetting an ID uncovers a value", staysHidden, "kv/record.go", "len(hidden) > len(out.ListHidden())", "len(hidden) < 0"),
+		site{"./internal/reap", "TestCollectionUncoversNoValue"}.plant("hiding: garbage collection takes the winner first", staysHidden,
+			"internal/reap/rules.go", "ok && len(hidden) > 0", "ok && len(hidden) < 0"),
+		site{"./kv", "TestBackupHidesNoValue"}.plant("hiding: a restored value competes", "a restore removes nothing",
+			flags, "return v.Value.Kind == KindValue && r.isFlagged(v.Dot) }", "return false }"),
+	}
+}
+
+// loneWriteBugs lists bugs in writes that reach no majority.
+func loneWriteBugs() []plantedBug {
+	const counter, expiry = "kv/counter.go", "kv/expiry.go"
+	const keepsValue, staysExpired = "an increment keeps a counter's value", "expired data stays expired"
+	const isPrompt = "an overwrite below a majority waits for no silent replica"
+	prompt := byScene("TestOverwriteBelowMajorityLeavesSilentReplicas")
+	return []plantedBug{
+		bySearch.plant("alone: an increment begins its own counter", keepsValue, counter, "first = unknownRoot", ""),
+		byScene("TestLoneIncrementKeepsCounterValue").plant("alone: a mutation does not notice that it has no majority", keepsValue,
+			"coordinator/internal/write/preread.go", "return in.PreRead != nil && !in.needsMajority() &&", "return false &&"),
+		bySearch.plant("alone: an increment continues an old sum", staysExpired, counter, "(by.IsAlone && r.hasSumFromMajority())", "false"),
+		byScene("TestLoneIncrementKeepsExpiry").plant("alone: every increment begins a sum", "a counter stays small",
+			counter, "r.Mine.Actor && !r.isFlagged(v.Dot)", "r.Mine.Actor"),
+		bySearch.plant("alone: a default TTL extends an expiry", staysExpired, expiry, "(isDefault || o.Expired(", "(o.Expired("),
+		bySearch.plant("alone: a default TTL extends that of a value", staysExpired, expiry, "o.Kind == KindValue && isDefault:", "false:"),
+		bySearch.plant("alone: a late renewal extends an expiry", staysExpired, expiry, "(isDefault || o.Expired(v.Value.Stamp.Time()))", "isDefault"),
+		bySearch.plant("alone: a late renewal extends the TTL of a value", staysExpired, expiry, "(by.IsAlone && !slices", "(false && !slices"),
+		byScene("TestDefaultTTLOfLoneReplica").plant("alone: new data loses its default TTL", "data expires with its bucket's TTL",
+			expiry, "r.findOverruledEnd(explicit)", "0"),
+		byScene("TestLoneRemovalKeepsExpiry").plant("alone: a removal clears the expiry", "data expires with its key",
+			"coordinator/remove.go", "if isCutOff { //", "if isCutOff && false { //"),
+		byScene("TestOverwriteBelowMajorityReadsReplicas").plant("alone: an overwrite reads no other replica", replacesAcknowledged,
+			"coordinator/internal/write/preread.go", "	case in.Overwrite:\n", "	case in.isMajorityOverwrite():\n"),
+		prompt.plant("alone: an overwrite waits as long as a retry", isPrompt,
+			"coordinator/internal/read/collector.go", "delay+2*roundTrip", "10*delay"),
+		prompt.plant("alone: each overwrite waits for the same silent replica", isPrompt,
+			"coordinator/internal/fanout/latency.go", "e.missedAt = time.Now()", ""),
+	}
+}
