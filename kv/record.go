@@ -151,7 +151,8 @@ func (r Record) Merge(o Record) Record {
 	return out
 }
 
-// Covers reports whether merging o into r would change nothing.
+// Covers reports whether merging o into r would change nothing. It is false if o has dropped a value that a merge
+// has restored in r.
 func (r Record) Covers(o Record) bool {
 	if !r.Clock.Dominates(o.Clock) || r.NMax < o.NMax {
 		return false

@@ -33,9 +33,9 @@ import (
 type Token struct {
 	Seen, Floor Clock
 	Reap        uint64
-	// Attempts gives the write ids of those dots in Seen that only some replicas had when the token was issued. A
-	// retry may store such a write again under another dot. The id lets the client's next write replace that copy
-	// too, even if the replica with the first dot is unreachable. There are at most [MaxAttempts].
+	// Attempts gives the write ids of those dots in Seen that a majority of the replicas may have lacked when the token
+	// was issued. A retry may store such a write again under another dot. The id lets the client's next write
+	// replace that copy too, even if the replica with the first dot is unreachable. There are at most [MaxAttempts].
 	Attempts []Attempt
 }
 

@@ -34,7 +34,7 @@ type Put struct {
 	// Token is the causal context: it identifies the values that the client has seen, which the write
 	// replaces. The zero Token replaces nothing.
 	Token vclock.Token
-	// Overwrite replaces all values that the coordinating replica holds, regardless of Token. If W is a strict majority, it
+	// Overwrite replaces all values that the coordinating replica finds, regardless of Token. If W is a strict majority, it
 	// also replaces all that a majority has acknowledged.
 	Overwrite bool
 	WriteID   kv.WriteID

@@ -9,6 +9,7 @@
 //   - preread.go reads other replicas first, if the write depends on them. overwrite.go has the rules for overwrites, and
 //     largevalues.go fetches the large values that the read has found.
 //   - local.go applies it in one read-modify-write of the local store.
+//   - retry.go decides whether it is new, repeats an earlier attempt, or is refused.
 //   - assign.go computes the new record. For a mutation, mutator.go does.
 //   - replicate.go sends the record to the other replicas while the local commit runs, waits for w of them, and leaves hints.
 //
