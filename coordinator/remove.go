@@ -40,12 +40,29 @@ func (c *Coordinator) clearExpiry(ctx context.Context, e Mutation, expiry int64)
 		lookup.R = Put{Options: o}.PreReadCount()
 	}
 	kinds, err := c.reader.KindsOf(ctx, lookup, e.Key)
-	if err == nil && len(kinds) == 0 {
+	if err == nil && len(kinds) == 0 && !c.mayHaveDataInOtherZones(ctx, e) {
 		_, err = c.applyMutation(ctx, Mutation{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: expiry}}})
 	}
 	// An error here comes from the cleanup. The client's mutation has succeeded, so the error must not say
 	// not_applied.
 	return message.WithOutcome(err, kv.Unknown)
+}
+
+// mayHaveDataInOtherZones reports whether a key that looks empty to a request with local_quorum may not be so for a majority.
+func (c *Coordinator) mayHaveDataInOtherZones(ctx context.Context, e Mutation) bool {
+	o, err := c.pool.ResolveOptions(e.Key, e.Options)
+	if err != nil || !o.W.IsLocal() {
+		return false
+	}
+	kinds, err := c.probeMajority(ctx, e, o.Timeout)
+	return err != nil || len(kinds) > 0
+}
+
+// probeMajority returns the kinds of data that a majority holds. It takes only a part of the request's timeout.
+func (c *Coordinator) probeMajority(ctx context.Context, e Mutation, timeout time.Duration) ([]kv.ItemKind, error) {
+	probe := e.Options
+	probe.Sloppy, probe.R, probe.Timeout = false, Quorum, min(timeout/4, fanout.RescueDelay(ctx, c.pool.RoundTripAcross()))
+	return c.reader.KindsOf(ctx, probe, e.Key)
 }
 
 // chooseLookup returns the options for the reads by which e finds the data to change. If w is a majority, so is their r, or a delete
@@ -56,9 +73,7 @@ func (c *Coordinator) chooseLookup(ctx context.Context, e Mutation) (lookup Opti
 	lookup.Sloppy = false // a fallback node cannot list items
 	o, err := c.pool.ResolveOptions(e.Key, e.Options)
 	if err == nil && o.AllowsMinority() {
-		probe := lookup
-		probe.R, probe.Timeout = Quorum, min(o.Timeout/4, fanout.RescueDelay(ctx, c.pool.RoundTripAcross()))
-		if _, err := c.reader.KindsOf(ctx, probe, e.Key); err != nil {
+		if _, err := c.probeMajority(ctx, e, o.Timeout); err != nil {
 			lookup.R = cmp.Or(e.R, One)
 			return lookup, true
 		}

@@ -15,11 +15,7 @@ import (
 // putSibling adds s to r with the author's timestamp and a new dot. The existing siblings all remain.
 func (by Author) putSibling(r Record, s Sibling) (Record, vclock.Dot) {
 	s.N, s.Stamp = by.N, by.Stamp
-	r, dot := r.Put(s, nil, by.Session, by.Mint, time.Time{})
-	if by.IsAlone && (s.Kind == KindTotal || s.Kind == KindEnd) {
-		r = r.withFlag(dot)
-	}
-	return r, dot
+	return r.Put(s, nil, by.Session, by.Mint, time.Time{})
 }
 
 // total is one actor's share of a counter: the running sum of that actor's increments. It is stored as a
@@ -62,6 +58,13 @@ func compareTotals(s, o *Sibling) int {
 // the sum of this replica's increments. If r belongs to a collection item, the caller must first remove
 // expired data with [Record.Before].
 //
+// The increments that have read no majority get a sum of their own, because a sum has only the timestamp of its last
+// increment. Otherwise:
+//
+//  1. The counter is 20, and a majority makes it expire.
+//  2. A replica that has missed the expiry adds 1 afterwards.
+//  3. Its sum of 21 is newer than the expiry, so the 20 returns.
+//
 // Add returns an error and adds nothing if the value is not a number or the sum is out of range.
 func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 	r = r.Conclude(by.Stamp)
@@ -79,8 +82,12 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 		return r, vclock.Dot{}, ErrNumberRange
 	}
 	out := r
-	if out.Mine.Actor == 0 || out.Mine.Session != by.Session || (by.IsAlone && r.hasSumFromMajority()) {
+	if out.Mine.Actor == 0 || out.Mine.Session != by.Session {
 		out.Mine = Mine{Actor: by.Mint(), Session: by.Session}
+	}
+	mine := out.Mine
+	if by.Reach != ReachMajority {
+		out.Mine.Actor = mine.ListActors()[1]
 	}
 	next := total{from: r.Clock.Counter(out.Mine.Actor)}
 	out.Set = r.Without(func(v Version) bool {
@@ -94,26 +101,11 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 	next.sum = next.sum.Plus(amount)
 	s := next.toSibling()
 	if by.Siblings {
-		first := vclock.Dot{Actor: out.Mine.Actor, Counter: r.Clock.Counter(out.Mine.Actor) + 1}
-		if by.IsAlone {
-			first = unknownRoot
-		}
-		s.Meta = rootMeta(r.chooseRoot(first))
+		s.Meta = rootMeta(r.chooseRoot(vclock.Dot{Actor: out.Mine.Actor, Counter: r.Clock.Counter(out.Mine.Actor) + 1}, by))
 	}
 	out, dot := by.putSibling(out, s)
+	out.Mine = mine
 	return out.dropRetries(r.Live), dot, nil
-}
-
-// hasSumFromMajority reports whether this replica's sum includes an increment that has read a majority. A replica that
-// is alone must not continue such a sum, because a sum has only the timestamp of its last increment:
-//
-//  1. The counter is 20, and a majority makes it expire.
-//  2. A replica that has missed the expiry adds 1 afterwards.
-//  3. Its sum of 21 is newer than the expiry, so the 20 returns.
-func (r Record) hasSumFromMajority() bool {
-	return slices.ContainsFunc(r.Live, func(v Version) bool {
-		return v.Value.Kind == KindTotal && v.Dot.Actor == r.Mine.Actor && !r.isFlagged(v.Dot)
-	})
 }
 
 // Added returns the sum of the increments in r. It excludes increments that were removed, that are
@@ -220,9 +212,10 @@ func (r Record) foldTotals(actors []vclock.Actor) Record {
 
 const rootField = "on"
 
-// unknownRoot is the root of increments that may have missed the counter's initial value. No record holds this dot, so
-// every release adds them to the latest number, as if their initial value had been replaced.
-var unknownRoot = vclock.Dot{Actor: 1, Counter: 1 << 47}
+// unknownRoot is the actor in the root of increments that may have missed the counter's initial value. They add to the
+// latest number whose timestamp is below the root's counter. No record holds such a dot, so release 0.7 adds them to the
+// latest number too, as if their initial value had been replaced.
+const unknownRoot vclock.Actor = 0x756e_6b6e_6f77_6e21
 
 func rootMeta(root vclock.Dot) []Meta {
 	return []Meta{{Name: rootField, Value: string(vclock.AppendDot(nil, root))}}
@@ -269,6 +262,8 @@ func (r Record) findBaseValue(since HLC) (at int, counts bool) {
 		switch on, live := findDot(r.Live, root); {
 		case !named:
 			last = max(last, r.Live[i].Value.Stamp)
+		case root.Actor == unknownRoot:
+			last = max(last, HLC(root.Counter))
 		case live && r.isNumber(on, since):
 			at = r.laterOf(at, on)
 		case r.countsIncrement(root):
@@ -345,11 +340,16 @@ func (r Record) countsIncrement(d vclock.Dot) bool {
 // chooseRoot decides which counter a new increment belongs to. It returns the dot of the write that began
 // that counter, by setting its initial value or by making its first increment. If the new increment itself
 // begins the counter, the result is its own dot, which the caller passes as next.
-func (r Record) chooseRoot(next vclock.Dot) vclock.Dot {
+func (r Record) chooseRoot(next vclock.Dot, by Author) vclock.Dot {
 	at, counts := r.findBaseValue(0)
 	if !counts {
-		if v, ok := r.Latest(0); ok {
+		switch v, ok := r.Latest(0); {
+		case ok:
 			return v.Dot
+		case by.Reach == ReachZone: // that is no sign of a fault, so a later put must still become a sibling
+			return vclock.Dot{Actor: unknownRoot, Counter: uint64(by.Stamp)}
+		case by.Reach == ReachMinority: // the missed value may come from a faster clock
+			return vclock.Dot{Actor: unknownRoot, Counter: math.MaxInt64}
 		}
 		return next
 	}
@@ -360,7 +360,8 @@ func (r Record) chooseRoot(next vclock.Dot) vclock.Dot {
 		if !r.isLiveTotal(i, 0) {
 			continue
 		}
-		if root, ok := RootOf(&r.Live[i].Value); ok && (root == unknownRoot || r.countsIncrement(root)) {
+		root, ok := RootOf(&r.Live[i].Value)
+		if ok && (r.countsIncrement(root) || (root.Actor == unknownRoot && by.Reach != ReachMajority)) {
 			return root
 		}
 		next = r.Live[i].Dot

@@ -1,8 +1,10 @@
 package kv
 
 import (
+	"cmp"
 	"encoding/binary"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/starling-kv/starling/internal/base/wire"
@@ -41,7 +43,7 @@ func (r Record) Told() HLC {
 	var first HLC
 	for i := range r.Live {
 		s := &r.Live[i].Value
-		if s.Kind != KindEnd || s.Stamp < r.Notes.getCut() || r.isOverruled(&r.Live[i]) {
+		if s.Kind != KindEnd || s.Stamp < r.Notes.getCut() || r.isOverruled(s) {
 			continue
 		}
 		if setAt := expirySetAt(s); first == 0 || setAt < first {
@@ -73,18 +75,47 @@ func (r Record) Expire(end int64, by Author) (Record, vclock.Dot) { return r.put
 // expiry like any other.
 var defaultMark = []Meta{{Name: "default"}}
 
+// An expiry that has read no majority is marked in a way that release 0.7 ignores. A client's renewal has a metadata field
+// with the time of the replica's first such renewal in a row. That release would not recognize defaultMark beside another
+// field, so a default expiry instead has a setAt one below its timestamp.
+const minorityField = "minority"
+
+// findMinorityRenewal returns the time in the minorityField of the sibling s, or 0 if s is not such an expiry.
+func findMinorityRenewal(s *Sibling) HLC {
+	if s.Kind != KindEnd || len(s.Meta) != 1 || s.Meta[0].Name != minorityField {
+		return 0
+	}
+	at, _ := strconv.ParseUint(s.Meta[0].Value, 10, 64) // putExpiry has written it
+	return HLC(at)
+}
+
+func isMinorityDefault(s *Sibling) bool {
+	return s.Kind == KindEnd && slices.Equal(s.Meta, defaultMark) && expirySetAt(s) == s.Stamp-1
+}
+
 func (r Record) putExpiry(end int64, mark []Meta, by Author) (Record, vclock.Dot) {
 	r = r.Conclude(by.Stamp)
 	setAt := r.Told()
-	// A replica that is alone keeps the earlier time only if a value needs it. That time would also revive a value
-	// that the replica has missed, and whose TTL has run out since.
+	// An earlier setAt would revive a value that this write has missed, and whose TTL has run out since. Without a
+	// majority, it is therefore kept only for a value that has already outlived its own TTL.
 	outlivesTTL := func(v Version) bool { return v.Value.Kind == KindValue && v.Value.Expired(by.Stamp.Time()) }
-	if setAt == 0 || (by.IsAlone && !slices.ContainsFunc(r.Live, outlivesTTL)) {
+	if setAt == 0 || (by.Reach != ReachMajority && !slices.ContainsFunc(r.Live, outlivesTTL)) {
 		setAt = by.Stamp
 	}
 	// Without a home, a tombstone stays, because it keeps a merge from restoring the deleted value.
 	isReplaced := func(v Version) bool {
 		return (by.Home && isDelete(&v.Value)) || (v.Value.Kind == KindEnd && !by.Late(v))
+	}
+	switch {
+	case by.Reach == ReachMajority:
+	case mark != nil:
+		setAt = by.Stamp - 1
+	default:
+		first := by.Stamp
+		for i := range r.Live {
+			first = min(first, cmp.Or(findMinorityRenewal(&r.Live[i].Value), first))
+		}
+		mark = []Meta{{Name: minorityField, Value: strconv.FormatUint(uint64(first), 10)}}
 	}
 	s := newExpirySibling(end, setAt)
 	s.Meta = mark
@@ -141,7 +172,7 @@ func (r Record) findExpiries() (explicit, last int64) {
 	var set HLC
 	for i := range r.Live {
 		s := &r.Live[i].Value
-		if s.Kind != KindEnd || r.isGone(&r.Live[i], 0) || r.isOverruled(&r.Live[i]) {
+		if s.Kind != KindEnd || r.isGone(&r.Live[i], 0) || r.isOverruled(s) {
 			continue
 		}
 		if s.Expires == 0 {
@@ -161,32 +192,47 @@ func (r Record) findExpiries() (explicit, last int64) {
 	return end, end
 }
 
-// isOverruled reports whether the expiry v was set by a replica that was alone, and would extend an expiry that the
-// replica has missed. That is right for a client's renewal that came in time. But the bucket's default applies only to
-// a key without an expiry, and a key that has expired cannot be renewed.
-func (r Record) isOverruled(v *Version) bool {
-	if len(r.Live) < 2 || !r.isFlagged(v.Dot) {
+// isOverruled reports whether the expiry s was set without reading a majority, and must not extend an earlier one that
+// its replica has missed. That is so for the bucket's default, which is meant for keys without an expiry. It is also so
+// for a renewal that came after the key had expired.
+func (r Record) isOverruled(s *Sibling) bool {
+	if len(r.Live) < 2 {
 		return false
 	}
-	isDefault := slices.Equal(v.Value.Meta, defaultMark)
+	if findMinorityRenewal(s) != 0 {
+		return r.hasExpiredUnrenewed(s.Stamp)
+	}
+	return isMinorityDefault(s) && slices.ContainsFunc(r.Live, func(v Version) bool {
+		o := &v.Value
+		isMissed := o.Kind == KindValue || (o.Kind == KindEnd && !isMinorityDefault(o))
+		return isMissed && o.Expires != 0 && o.Expires < s.Expires && o.Stamp >= r.Notes.getCut()
+	})
+}
+
+// hasExpiredUnrenewed reports whether all expiries that have read a majority had passed at the given time, and no other
+// renewal had come before that and was still running.
+func (r Record) hasExpiredUnrenewed(at HLC) bool {
+	var end HLC
 	for i := range r.Live {
-		switch o := &r.Live[i].Value; {
-		case o.Expires == 0 || (v.Value.Expires != 0 && o.Expires >= v.Value.Expires) || o.Stamp < r.Notes.getCut():
-		case o.Kind == KindValue && isDefault:
-			return true
-		case o.Kind == KindEnd && !r.isFlagged(r.Live[i].Dot) && (isDefault || o.Expired(v.Value.Stamp.Time())):
-			return true
+		if s := &r.Live[i].Value; s.Kind == KindEnd && findMinorityRenewal(s) == 0 && !isMinorityDefault(s) && s.Stamp >= r.Notes.getCut() {
+			if !s.Expired(at.Time()) {
+				return false
+			}
+			end = max(end, Instant(s.Expires))
 		}
 	}
-	return false
+	return end != 0 && !slices.ContainsFunc(r.Live, func(v Version) bool {
+		first := findMinorityRenewal(&v.Value)
+		return first != 0 && first < end && !v.Value.Expired(at.Time())
+	})
 }
 
 // findOverruledEnd returns the latest overruled expiry that follows the explicit one, or 0 if there is none. It applies
 // to the data that is written after the key has expired for the first time.
 func (r Record) findOverruledEnd(explicit int64) (end int64) {
 	for i := range r.Live {
-		if v := &r.Live[i]; v.Value.Kind == KindEnd && v.Value.Expires > max(end, explicit) && r.isOverruled(v) {
-			end = v.Value.Expires
+		if s := &r.Live[i].Value; s.Kind == KindEnd && s.Expires > max(end, explicit) && r.isOverruled(s) {
+			end = s.Expires
 		}
 	}
 	if explicit == 0 && r.Told() != 0 { // a client has removed the expiry

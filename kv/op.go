@@ -65,6 +65,17 @@ type OpDone struct {
 	Number Number // the counter's new value after a VerbAdd
 }
 
+// Reach says which replicas a write has read. Without a majority, it may have missed a counter's initial value or an
+// expiry, which it must not undo.
+type Reach uint8
+
+// The values of [Reach].
+const (
+	ReachMajority Reach = iota // or the write is at the key's home
+	ReachZone                  // the write has not waited for the other zones
+	ReachMinority              // the other replicas have not replied
+)
+
 // Author describes the replica that applies a write: how it assigns dots, the timestamp that it uses, and the
 // settings of the key and its bucket.
 type Author struct {
@@ -81,9 +92,8 @@ type Author struct {
 	Home bool
 	// KeepsID makes even the first attempt at a removal store its write id if it finds nothing to remove.
 	KeepsID bool
-	// IsAlone reports whether the write has read no majority, and so may have missed a counter's initial value or an
-	// expiry. Its increments and expiries must not undo those.
-	IsAlone bool
+	// Reach says which replicas the write has read.
+	Reach Reach
 
 	// Over is the time at which the key last expired, or 0 if it never has. Collection items that were
 	// written before this time count as expired.
@@ -242,7 +252,8 @@ func (by Author) replaceAll(op *Op, r Record) Record {
 	if op.Verb == VerbSet {
 		s = ValueOf(op.Value)
 		s.Expires, s.ContentType, s.Meta = op.Ends, op.ContentType, op.Meta
-		if op.Item.Kind == 0 && op.Ends == 0 && by.TTL > 0 {
+		// A value's TTL would extend an expiry that a minority has missed, so [Author.Limit] applies the default instead.
+		if op.Item.Kind == 0 && op.Ends == 0 && by.TTL > 0 && by.Reach != ReachMinority {
 			s.Expires = by.defaultExpiry()
 		}
 	}

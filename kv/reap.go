@@ -35,7 +35,7 @@ type Reaping struct {
 // Reaped returns r after the garbage collection described by p. Replicas with equal records get equal
 // results. If nothing needs to be kept, the result is the zero Record, as if the key had never existed.
 //
-// If p removes this replica's own actor from the version vector, Reaped also clears r.Mine. The replica's
+// If p removes one of this replica's own actors from the version vector, Reaped also clears r.Mine. The replica's
 // next write then takes a new actor. With the old actor, it would count from 1 again and reuse dots.
 func (r Record) Reaped(p Reaping) Record {
 	out := r
@@ -51,7 +51,8 @@ func (r Record) Reaped(p Reaping) Record {
 		out.Clock = out.foldClock(p.Totals)
 		out = out.foldNotes(r.Clock)
 	}
-	if out.Clock.Counter(out.Mine.Actor) == 0 {
+	second := r.Mine.ListActors()[1]
+	if out.Clock.Counter(out.Mine.Actor) == 0 || out.Clock.Counter(second) < r.Clock.Counter(second) {
 		out.Mine = Mine{}
 	}
 	return out

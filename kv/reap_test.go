@@ -277,3 +277,16 @@ func TestFoldingKeepsTheClockShort(t *testing.T) {
 			longest, seal(plain.Clock), len(AppendRecord(nil, folded)))
 	}
 }
+
+// TestFoldOfSecondActorClearsMine checks that a replica never counts from 1 again under the actor of its second sum.
+func TestFoldOfSecondActorClearsMine(t *testing.T) {
+	by := Author{Session: session, Mint: fixedActor(1), Reach: ReachMinority}
+	r, _, err := Record{}.Add(Number{Whole: 1}, by)
+	if err != nil {
+		t.Fatal(err)
+	}
+	r, _ = r.Put(value("v", WriteID{}), r.Clock, session, nil, time.Time{})
+	if folded := r.Reaped(Reaping{Fold: true}); len(r.Clock) != 2 || len(folded.Clock) != 1 || folded.Mine.Actor != 0 {
+		t.Errorf("the fold turns the clock %v into %v, and leaves %+v", r.Clock, folded.Clock, folded.Mine)
+	}
+}

@@ -99,6 +99,12 @@ type Mine struct {
 	At Moment
 }
 
+// ListActors returns the actors under which the replica writes in m.Session: m.Actor, and a second one for the increments
+// that have read no majority. See [Record.Add].
+func (m Mine) ListActors() [2]vclock.Actor {
+	return [...]vclock.Actor{m.Actor, m.Actor ^ 0x6d69_6e6f_7269_7479}
+}
+
 // Record is the state that a replica stores for one key. The zero Record represents a key that was never
 // written. Records are immutable: operations return new ones.
 type Record struct {
@@ -185,8 +191,9 @@ func (r Record) Covers(o Record) bool {
 // may have committed a write to a transaction log without applying it to r. After a failover, another replica
 // applies that write, still under this replica's id.
 func (r Record) Reused(o Record, session uint64) bool {
-	return o.Home == nil && r.Mine.Actor != 0 && r.Mine.Session == session &&
-		o.Clock.Counter(r.Mine.Actor) > r.Clock.Counter(r.Mine.Actor)
+	isAhead := func(a vclock.Actor) bool { return o.Clock.Counter(a) > r.Clock.Counter(a) }
+	actors := r.Mine.ListActors()
+	return o.Home == nil && r.Mine.Actor != 0 && r.Mine.Session == session && slices.ContainsFunc(actors[:], isAhead)
 }
 
 // Put adds the sibling s to r, and returns the new record and the dot of s. The other arguments are:
@@ -216,11 +223,6 @@ func (r Record) Put(s Sibling, seen vclock.Clock, session uint64, mint func() vc
 		out = out.noteRemoved(r.Live)
 	}
 	return out.dropRetries(r.Live).forgetIDsBefore(forget), dot
-}
-
-// Last returns the last dot that this replica assigned to a write of the record.
-func (r Record) Last() vclock.Dot {
-	return vclock.Dot{Actor: r.Mine.Actor, Counter: r.Clock.Counter(r.Mine.Actor)}
 }
 
 // Replace returns r without the siblings that match the predicate gone. If retries have stored a removed

@@ -104,8 +104,8 @@ func (r Record) MayHaveForgottenRetry(id WriteID, now time.Time) bool {
 }
 
 // WithNotice returns r with a notice that the write with the given ID is about to be replaced. It informs the write's
-// other attempts without a copy of the value. A notice is remembered like a write ID. It is the ID with a variant
-// that no UUID of a client has, and its dot is a marker.
+// other attempts without a copy of the value. A notice is an entry of r.IDs, and so is forgotten like one. It
+// consists of the write's ID with other variant bits, which no valid ID has, and of a marker in place of a dot.
 func (r Record) WithNotice(id WriteID) Record {
 	mark := vclock.Clock(nil).WithMarker(notices, id.Issued())
 	r.Clock = r.Clock.Merge(mark)

@@ -45,12 +45,21 @@ func TestRetrySparesWriteWithItsContext(t *testing.T) {
 	}
 }
 
+// playAlone plays a scene for each w that one replica can acknowledge. Each zone has one replica.
+func playAlone(t *testing.T, play func(s *overwriteScene, w quorum.Count)) {
+	t.Helper()
+	for _, w := range []quorum.Count{quorum.One, quorum.LocalQuorum} {
+		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) { play(s, w) })
+	}
+}
+
 func TestLoneIncrementKeepsCounterValue(t *testing.T) {
-	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+	playAlone(t, func(s *overwriteScene, w quorum.Count) {
 		heal := s.isolate(2)
 		s.must(s.mutate(0, quorum.Quorum, coordinator.Op{Verb: coordinator.VerbSet, Value: []byte("100")}))
+		s.wait(stepGap)
 		for range 2 {
-			s.must(s.mutate(2, quorum.One, addTo(kv.Item{}, -1)))
+			s.must(s.mutate(2, w, addTo(kv.Item{}, -1)))
 		}
 		heal()
 		s.expectCounter(kv.Item{}, "98")
@@ -84,6 +93,35 @@ func TestLoneIncrementKeepsExpiry(t *testing.T) {
 	}
 }
 
+// TestCounterWithLocalQuorum uses a healthy cluster. The counter must stay small, and a later put must not be added to it.
+func TestCounterWithLocalQuorum(t *testing.T) {
+	for _, quorums := range [][]quorum.Count{{quorum.LocalQuorum}, {quorum.LocalQuorum, quorum.Quorum}} {
+		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+			for i := range 50 {
+				s.must(s.mutate(0, quorums[i%len(quorums)], addTo(kv.Item{}, 1)))
+			}
+			s.wait(time.Second)
+			s.must(s.put(1, coordinator.Put{Value: []byte("80")}))
+			s.expectValues("50", "80")
+			if record, _, err := s.replicas[0].process.Replica().Inspect(s.subject); err != nil || len(record.Live) > 3 {
+				t.Errorf("the key has %d siblings, want the value and at most two sums: %v", len(record.Live), err)
+			}
+		})
+	}
+}
+
+// TestLoneIncrementKeepsSibling adds to a counter of 50 that has a sibling, at a replica that has missed both.
+func TestLoneIncrementKeepsSibling(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		heal := s.isolate(2)
+		s.must(s.mutate(0, quorum.Quorum, addTo(kv.Item{}, 50)))
+		s.must(s.put(0, coordinator.Put{Value: []byte("80")}))
+		s.must(s.mutate(2, quorum.One, addTo(kv.Item{}, 1)))
+		heal()
+		s.expectCounter(kv.Item{}, "51")
+	})
+}
+
 // TestDefaultTTLOfLoneReplica creates a key at a replica that has missed its first life. The new data gets the default TTL.
 func TestDefaultTTLOfLoneReplica(t *testing.T) {
 	const ttl = time.Minute
@@ -102,12 +140,12 @@ func TestDefaultTTLOfLoneReplica(t *testing.T) {
 }
 
 func TestLoneRemovalKeepsExpiry(t *testing.T) {
-	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+	playAlone(t, func(s *overwriteScene, w quorum.Count) {
 		expire := coordinator.Op{Verb: coordinator.VerbExpire, Ends: time.Now().Add(time.Minute).UnixMilli()}
 		s.must(s.mutate(0, quorum.All, addTo(hashField(1), 1), expire))
 		heal := s.isolate(2)
 		s.must(s.mutate(0, quorum.Quorum, addTo(hashField(0), 1)))
-		s.must(s.mutate(2, quorum.One, coordinator.Op{Verb: coordinator.VerbRemove, Item: hashField(1)}))
+		s.must(s.mutate(2, w, coordinator.Op{Verb: coordinator.VerbRemove, Item: hashField(1)}))
 		heal()
 		s.expectCounter(hashField(0), "1")
 		s.wait(time.Minute)

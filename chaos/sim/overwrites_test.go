@@ -261,8 +261,11 @@ func TestConcurrentOverwritesShowOneValue(t *testing.T) {
 		adjust      func(p *coordinator.Put, read coordinator.GetResult)
 		hasSiblings bool
 	}{
-		"overwrite":    {func(*coordinator.Put, coordinator.GetResult) {}, false},
-		"without IDs":  {func(p *coordinator.Put, _ coordinator.GetResult) { p.WriteID = kv.WriteID{} }, false},
+		"overwrite":   {func(*coordinator.Put, coordinator.GetResult) {}, false},
+		"without IDs": {func(p *coordinator.Put, _ coordinator.GetResult) { p.WriteID = kv.WriteID{} }, false},
+		"counter": {func(p *coordinator.Put, _ coordinator.GetResult) {
+			p.Ops, p.Value, p.Overwrite = []coordinator.Op{{Verb: coordinator.VerbSet, Value: p.Value}}, nil, false
+		}, false},
 		"with context": {func(p *coordinator.Put, read coordinator.GetResult) { p.Token = read.Token }, true},
 		"with own n":   {func(p *coordinator.Put, _ coordinator.GetResult) { p.N = 4 }, true},
 		"with condition": {func(p *coordinator.Put, _ coordinator.GetResult) {

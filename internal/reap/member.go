@@ -415,8 +415,10 @@ func (e *examiner) isReceiptApplied(of kv.Key, receipt kv.Record) bool {
 // to one of those subtotals, checkTotals excludes it by appending its actor to e.activeActors. The result is
 // false if that leaves nothing to garbage-collect.
 func (e *examiner) checkTotals(it Item, held kv.Record) bool {
-	if held.Mine.Session == e.Session() && slices.Contains(it.Totals, held.Mine.Actor) {
-		e.activeActors = append(e.activeActors, held.Mine.Actor)
+	for _, own := range held.Mine.ListActors() {
+		if held.Mine.Session == e.Session() && slices.Contains(it.Totals, own) {
+			e.activeActors = append(e.activeActors, own)
+		}
 	}
 	_, ok := it.withoutTotals(e.activeActors)
 	return ok

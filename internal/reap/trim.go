@@ -135,7 +135,8 @@ func (e *examiner) canTrim(it Item) bool {
 	var excluded []vclock.Actor
 	for _, t := range it.Trims {
 		objects := func(r kv.Record) bool {
-			return !t.matches(it.Key, r) || (r.Mine.Actor == t.Actor && r.Mine.Session == e.Session())
+			own := r.Mine.ListActors()
+			return !t.matches(it.Key, r) || (slices.Contains(own[:], t.Actor) && r.Mine.Session == e.Session())
 		}
 		if slices.ContainsFunc(copies, objects) || e.mayHaveReceipt(it.Key, t) {
 			excluded = append(excluded, t.Actor)

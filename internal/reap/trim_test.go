@@ -77,6 +77,24 @@ func TestMemberObjectsToTrims(t *testing.T) {
 	}
 }
 
+// TestSecondSumIsInUse proposes to combine the sum in which a running process keeps its increments without a majority.
+func TestSecondSumIsInUse(t *testing.T) {
+	c := newBusyCounter(t)
+	second := c.record.Mine.Actor
+	c.record.Mine = kv.Mine{Actor: c.record.Mine.ListActors()[1], Session: c.session}
+	c.slots[ownSlot(0)] = slotState{record: c.record}
+	whole := Item{Key: modelKey(0), Digest: digestOf(modelKey(0), c.record)}
+	for _, v := range c.record.Live {
+		whole.Totals = append(whole.Totals, v.Dot.Actor)
+	}
+	for _, it := range []Item{c.req.Items[0], whole} {
+		c.req.Items, c.req.Number = []Item{it}, c.req.Number+1
+		if reply, err := c.member.Confirm(t.Context(), c.req); err != nil || !slices.Contains(reply.ActiveActors, second) {
+			t.Errorf("to %+v, the member replied %+v (error %v)", it, reply, err)
+		}
+	}
+}
+
 func TestLateApplyCombinesNoTotals(t *testing.T) {
 	for number, want := range map[uint64]int{1: 1, 2: 6} {
 		c := newBusyCounter(t)

@@ -39,13 +39,13 @@ func cycleBugs() []plantedBug {
 			overwrite, "usesNotices := ", "usesNotices := false && "),
 		bySearch.plant("cycle: a mutation replaces values that only a minority has", noCycle, overwrite, "return errUnconfirmedValues", "return nil"),
 		bySearch.plant("cycle: a mutation replaces values that have arrived after its read", sparesLater,
-			"coordinator/internal/write/removal.go", "m.Fresh && !m.confirmsValues", "m.Fresh"),
+			"coordinator/internal/write/removal.go", "m.Fresh && (!m.confirmsValues || m.wouldLeaveSiblings())", "m.Fresh"),
 	}
 }
 
 // hidingBugs lists bugs in how one of several concurrent overwrites hides the others.
 func hidingBugs() []plantedBug {
-	const flags, overwrite = "kv/flags.go", "coordinator/internal/write/overwrite.go"
+	const flags, overwrite = "kv/overwrite.go", "coordinator/internal/write/overwrite.go"
 	const oneValue, keepsSiblings = "concurrent majority overwrites show one value", "other concurrent writes keep their siblings"
 	const notLost, staysHidden = "an acknowledged write is not lost", "a hidden value does not appear by itself"
 	scene, unit := byScene("TestConcurrentOverwritesShowOneValue"), site{bySearch.pkg, "TestOverwritesThatKeepSiblings"}
@@ -53,13 +53,15 @@ func hidingBugs() []plantedBug {
 		bySearch.plant("hiding: an overwrite gets no flag", oneValue, "coordinator/internal/write/assign.go", "if in.mayHideRivals() {", "if false {"),
 		bySearch.plant("hiding: the latest timestamp wins", "a duplicate changes nothing", flags, "if s.WriteID.IsZero() {", "if true {"),
 		bySearch.plant("hiding: an overwrite below a majority competes", notLost, overwrite,
-			"return in.isMajorityOverwrite() && !in.Tombstone", "return in.Overwrite && !in.Tombstone"),
+			"isBlind := (in.isMajorityOverwrite() ||", "isBlind := (in.Overwrite ||"),
 		bySearch.plant("hiding: a write whose ID is forgotten wins", notLost, flags, "isRemembered := ", "isRemembered := true || "),
-		bySearch.plant("hiding: a value that has expired hides a later one", notLost, flags, "return w.Value.Expires != 0 && ", "return false && "),
+		bySearch.plant("hiding: the set of a counter gets no flag", oneValue, "coordinator/internal/write/mutator.go", "case m.mayHideRivals():", "case false:"),
+		site{"./kv", "TestExpiredOverwriteHidesNoLaterValue"}.plant("hiding: a value that has expired hides a later one", notLost,
+			flags, "return w.Value.Expires != 0 && ", "return false && "),
 		site{"./kv", "TestRunOfFlagsEndsAtPlainValue"}.plant("hiding: a run of flags includes a plain value", keepsSiblings,
 			flags, "length = min(length, d.Counter-v.Dot.Counter)", ""),
 		scene.plant("hiding: an overwrite with a context competes", keepsSiblings, overwrite, "len(in.Token.Seen) == 0 && ", ""),
-		scene.plant("hiding: a conditional overwrite competes", keepsSiblings, overwrite, "in.Condition.IsZero() &&\n", "\n"),
+		scene.plant("hiding: a conditional overwrite competes", keepsSiblings, overwrite, " && in.Condition.IsZero()\n", "\n"),
 		scene.plant("hiding: an overwrite with its own n competes", keepsSiblings, overwrite, "in.hasBucketN && ", ""),
 		unit.plant("hiding: an overwrite in a linked bucket competes", keepsSiblings, overwrite, "!in.isLinked && ", ""),
 		unit.plant("hiding: an overwrite beside release 0.7 competes", "all nodes show the same ETag", overwrite, "&& in.isUpgraded\n", "\n"),
@@ -67,7 +69,7 @@ func hidingBugs() []plantedBug {
 		site{"./internal/reap", "TestCollectionUncoversNoValue"}.plant("hiding: garbage collection takes the winner first", staysHidden,
 			"internal/reap/rules.go", "ok && len(hidden) > 0", "ok && len(hidden) < 0"),
 		site{"./kv", "TestBackupHidesNoValue"}.plant("hiding: a restored value competes", "a restore removes nothing",
-			flags, "return v.Value.Kind == KindValue && r.isFlagged(v.Dot) }", "return false }"),
+			flags, "func(vclock.Actor) bool { return true }", "func(vclock.Actor) bool { return false }"),
 	}
 }
 
@@ -78,20 +80,32 @@ func loneWriteBugs() []plantedBug {
 	const isPrompt = "an overwrite below a majority waits for no silent replica"
 	prompt := byScene("TestOverwriteBelowMajorityLeavesSilentReplicas")
 	return []plantedBug{
-		bySearch.plant("alone: an increment begins its own counter", keepsValue, counter, "first = unknownRoot", ""),
-		byScene("TestLoneIncrementKeepsCounterValue").plant("alone: a mutation does not notice that it has no majority", keepsValue,
-			"coordinator/internal/write/preread.go", "return in.PreRead != nil && !in.needsMajority() &&", "return false &&"),
-		bySearch.plant("alone: an increment continues an old sum", staysExpired, counter, "(by.IsAlone && r.hasSumFromMajority())", "false"),
-		byScene("TestLoneIncrementKeepsExpiry").plant("alone: every increment begins a sum", "a counter stays small",
-			counter, "r.Mine.Actor && !r.isFlagged(v.Dot)", "r.Mine.Actor"),
-		bySearch.plant("alone: a default TTL extends an expiry", staysExpired, expiry, "(isDefault || o.Expired(", "(o.Expired("),
-		bySearch.plant("alone: a default TTL extends that of a value", staysExpired, expiry, "o.Kind == KindValue && isDefault:", "false:"),
-		bySearch.plant("alone: a late renewal extends an expiry", staysExpired, expiry, "(isDefault || o.Expired(v.Value.Stamp.Time()))", "isDefault"),
-		bySearch.plant("alone: a late renewal extends the TTL of a value", staysExpired, expiry, "(by.IsAlone && !slices", "(false && !slices"),
+		bySearch.plant("alone: an increment begins its own counter", keepsValue, counter, "case by.Reach == ReachMinority:", "case false:"),
+		byScene("TestLoneIncrementKeepsCounterValue").plant("alone: a zone takes itself for a majority", keepsValue,
+			"coordinator/internal/write/preread.go", "return kv.ReachZone", "return kv.ReachMajority"),
+		byScene("TestCounterWithLocalQuorum").plant("alone: a zone adds to a later put", "a put stays a sibling of a counter",
+			counter, "Counter: uint64(by.Stamp)}", "Counter: math.MaxInt64}"),
+		byScene("TestLoneIncrementKeepsSibling").plant("alone: an increment adds a sibling to its counter", keepsValue,
+			counter, "last = max(last, HLC(root.Counter))", "replaced = true"),
+		bySearch.plant("alone: an increment continues an old sum", staysExpired, counter, "out.Mine.Actor = mine.ListActors()[1]", ""),
+		site{"./kv", "TestFoldOfSecondActorClearsMine"}.plant("alone: the second actor is reused after a fold", "no dot is issued twice",
+			"kv/reap.go", "out.Clock.Counter(second) < r.Clock.Counter(second)", "second == 0"),
+		site{"./internal/reap", "TestSecondSumIsInUse"}.plant("alone: the second sum is combined while it is in use", "an increment counts once",
+			"internal/reap/member.go", "range held.Mine.ListActors()", "range []vclock.Actor{held.Mine.Actor}"),
+		site{"./internal/reap", "TestSecondSumIsInUse"}.plant("alone: the second sum is trimmed while it is in use", "an increment counts once",
+			"internal/reap/trim.go", "slices.Contains(own[:], t.Actor)", "own[0] == t.Actor"),
+		bySearch.plant("alone: a default TTL extends an expiry", staysExpired, expiry, " || (o.Kind == KindEnd && !isMinorityDefault(o))", ""),
+		bySearch.plant("alone: a default TTL extends that of a value", staysExpired, expiry, "isMissed := o.Kind == KindValue || ", "isMissed := "),
+		bySearch.plant("alone: the default TTL of a counter's value extends an expiry", staysExpired, "kv/op.go", " && by.Reach != ReachMinority {", " {"),
+		bySearch.plant("alone: a late renewal extends an expiry", staysExpired, expiry, "return r.hasExpiredUnrenewed(s.Stamp)", "return false"),
+		bySearch.plant("alone: a second renewal counts as late", "a renewal in time keeps the key", expiry, "first = min(first, cmp.Or(findMinorityRenewal(&r.Live[i].Value), first))", "_ = cmp.Or(i)"),
+		bySearch.plant("alone: a late renewal extends the TTL of a value", staysExpired, expiry, "(by.Reach != ReachMajority && !slices", "(false && !slices"),
 		byScene("TestDefaultTTLOfLoneReplica").plant("alone: new data loses its default TTL", "data expires with its bucket's TTL",
 			expiry, "r.findOverruledEnd(explicit)", "0"),
 		byScene("TestLoneRemovalKeepsExpiry").plant("alone: a removal clears the expiry", "data expires with its key",
 			"coordinator/remove.go", "if isCutOff { //", "if isCutOff && false { //"),
+		byScene("TestLoneRemovalKeepsExpiry").plant("alone: a removal with local_quorum clears the expiry", "data expires with its key",
+			"coordinator/remove.go", " && !c.mayHaveDataInOtherZones(ctx, e)", ""),
 		byScene("TestOverwriteBelowMajorityReadsReplicas").plant("alone: an overwrite reads no other replica", replacesAcknowledged,
 			"coordinator/internal/write/preread.go", "	case in.Overwrite:\n", "	case in.isMajorityOverwrite():\n"),
 		prompt.plant("alone: an overwrite waits as long as a retry", isPrompt,

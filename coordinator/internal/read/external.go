@@ -16,7 +16,7 @@ import (
 
 var (
 	errBadValue = errors.New("the value does not match its checksum")
-	errExcluded = errors.New("it was too slow before")
+	errExcluded = errors.New("it was left out, because it has just been slow to reply")
 )
 
 // Source is a node from which to fetch a large value that is stored outside its record.

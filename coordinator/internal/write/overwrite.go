@@ -35,8 +35,8 @@ func (in *Request) isMajorityOverwrite() bool {
 // asks for siblings. With its own n or in a linked bucket, a write can miss another that has ended long ago. A node of
 // release 0.7 would show other values, and so refuse the ETags of the upgraded nodes.
 func (in *Request) mayHideRivals() bool {
-	return in.isMajorityOverwrite() && !in.Tombstone && in.policy == bucket.Siblings && len(in.Token.Seen) == 0 && in.Condition.IsZero() &&
-		in.hasBucketN && !in.isLinked && in.isUpgraded
+	isBlind := (in.isMajorityOverwrite() || in.isMajorityValueChange()) && len(in.Token.Seen) == 0 && in.Condition.IsZero()
+	return isBlind && !in.Tombstone && in.policy == bucket.Siblings && in.hasBucketN && !in.isLinked && in.isUpgraded
 }
 
 // isRetryableOverwrite reports whether the write is an overwrite that may have several attempts, and has no condition that names
@@ -52,9 +52,9 @@ func (in *Request) replacesValue() bool {
 	})
 }
 
-// isRetryableValueChange reports whether the write is a mutation that acts like a majority overwrite with an ID.
-func (in *Request) isRetryableValueChange() bool {
-	return in.replacesValue() && !in.createsValue() && in.needsMajority() && in.order.mayArriveLate(in.WriteID)
+// isMajorityValueChange reports whether the write is a mutation that acts like a majority overwrite.
+func (in *Request) isMajorityValueChange() bool {
+	return in.replacesValue() && !in.createsValue() && in.AtHome.Home == nil && in.needsMajority()
 }
 
 // errUnconfirmedValues says that a mutation must read again, and confirm that read as an overwrite does.
@@ -63,7 +63,7 @@ var errUnconfirmedValues = errors.New("the replicas hold different values")
 // checkValuesSettled lets a mutation replace the key's values in base only if the replicas that it has read all hold them,
 // as does the local record held. That is the usual case, which saves the steps of [Writer.confirmRead].
 func (in *Request) checkValuesSettled(held, base kv.Record) error {
-	if !in.isRetryableValueChange() || in.confirmsValues || len(base.Attempts(in.WriteID)) > 0 {
+	if !in.isMajorityValueChange() || in.WriteID.IsZero() || in.confirmsValues || len(base.Attempts(in.WriteID)) > 0 {
 		return nil
 	}
 	isUnsettled := func(v kv.Version) bool {
@@ -218,8 +218,8 @@ func (in *Request) isSpared(v kv.Version) bool {
 	return isAfter(v.Value.Stamp, in.chooseOverwriteCutoff())
 }
 
-// mayWaitForAll reports whether an overwrite below a majority should ask all replicas, rather than spare a version. A put hides that
-// version under last write wins. With local_quorum, it must not wait for other zones whenever it meets a concurrent write.
+// mayWaitForAll reports whether an overwrite below a majority should ask all replicas, rather than spare a version. Under last write wins
+// a put need not, because it hides that version anyway. With local_quorum, it must not wait for other zones whenever it meets a concurrent write.
 func (in *Request) mayWaitForAll(now time.Time) bool {
 	return in.Tombstone || (in.policy == bucket.Siblings && (!in.W.IsLocal() || in.mayBeOlderThan(time.Second, now)))
 }

@@ -153,7 +153,7 @@ func (in *Request) mayMutateAlone() bool {
 	return in.ReadSet == nil && in.AllowsMinority()
 }
 
-// askAllReplicas returns q as a read of all replicas, for a put or delete. A read on which the write depends may take until the
+// askAllReplicas returns q as a read that calls all replicas at once, for a put or delete. A read on which the write depends may take until the
 // deadline. Any other ends with the replies that arrive in time, so that the write is as available as its w promises.
 func (in *Request) askAllReplicas(q read.Request, now time.Time) read.Request {
 	switch q.Hedge = message.HedgeAll; {
@@ -198,9 +198,18 @@ func (in *Request) hasReadQuorum() bool {
 	return in.PreRead != nil && in.PreRead.Recount(in.PreReadCount()).Progress() == quorum.Reached
 }
 
-// isAlone reports whether a mutation goes ahead although it may have missed writes that a majority has acknowledged.
-func (in *Request) isAlone() bool {
-	return in.PreRead != nil && !in.needsMajority() && in.PreRead.Recount(quorum.Quorum).Progress() != quorum.Reached
+// measureReach returns which replicas a mutation has read. With local_quorum it seldom waits for a majority, so it keeps
+// the rules of release 0.7 until all nodes know the new ones.
+func (in *Request) measureReach() kv.Reach {
+	switch {
+	case in.PreRead == nil || in.needsMajority() || in.PreRead.Recount(quorum.Quorum).Progress() == quorum.Reached:
+		return kv.ReachMajority
+	case !in.W.IsLocal():
+		return kv.ReachMinority
+	case in.isUpgraded:
+		return kv.ReachZone
+	}
+	return kv.ReachMajority
 }
 
 // readBeforeWrite reads the replicas on which a write depends. If the request has chosen its own n, the read includes the quorum of

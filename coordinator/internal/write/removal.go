@@ -67,7 +67,7 @@ func (m *mutator) chooseCutoff(held []kv.Record) time.Time {
 		return m.findAttemptTime(held)
 	case m.Fresh && m.mayMutateAlone() && !m.hasReadQuorum():
 		return m.forwardedAt
-	case m.Fresh && !m.confirmsValues:
+	case m.Fresh && (!m.confirmsValues || m.wouldLeaveSiblings()):
 		return time.Time{}
 	case m.ReadSet != nil: // a node has issued the script's id
 		return m.issuedAt()
@@ -83,6 +83,11 @@ func (m *mutator) chooseCutoff(held []kv.Record) time.Time {
 		return latest.Time()
 	}
 	return chooseEarlier(m.forwardedAt, latest.Time())
+}
+
+// wouldLeaveSiblings reports whether concurrent values that the mutation spares would stay visible beside its own.
+func (m *mutator) wouldLeaveSiblings() bool {
+	return m.policy == bucket.Siblings && !m.OnlyRemoves() && !m.mayHideRivals()
 }
 
 // findAttemptTime returns when another attempt was applied to some of the records. If all that it wrote has been replaced, only the

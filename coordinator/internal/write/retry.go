@@ -72,7 +72,7 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 		}
 	case id.Compare(base.IDFloor) <= 0 && !in.Fresh, base.MayHaveForgottenRetry(id, now.Add(-in.ClockOffset)), base.DroppedAnswer(id):
 		return forgottenIDError()
-	case (in.isMajorityOverwrite() || in.isRetryableValueChange()) && base.HasNotice(id):
+	case (in.isMajorityOverwrite() || in.isMajorityValueChange()) && base.HasNotice(id):
 		return errBeingReplaced
 	}
 	return nil

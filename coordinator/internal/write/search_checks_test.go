@@ -118,7 +118,7 @@ func (s *search) checkComplete(h *history, r replica) {
 	s.require(data&^explained == 0 || h.hasMinority || h.hasForgot, "writes replace each other under majorities", h, r)
 
 	var overwrites set
-	for i := range (v.shown & h.selectWrites("OBN")).all {
+	for i := range (v.shown & h.selectWrites("OBNS")).all {
 		if w := &h.writes[i]; w.kind.hasMajority() && !s.isMixed && w.id.Compare(r.own.IDFloor) > 0 {
 			overwrites |= 1 << i
 		}
@@ -138,10 +138,22 @@ func (h *history) listExpired() set {
 		}
 	}
 	var older set
-	for a := 0; a < h.n && timeOfAttempt(a).Before(last); a++ {
+	for a := 0; a < h.n && timeOfAttempt(a).Before(last) && !h.isRenewedInTime(); a++ {
 		older |= 1 << a
 	}
 	return h.writesOf(older)
+}
+
+// isRenewedInTime reports whether a renewal has come before any expiry had passed, and no expiry has replaced a renewal.
+func (h *history) isRenewedInTime() bool {
+	renewals := h.attemptsOf(h.selectWrites("R"))
+	first := timeOfAttempt(bits.TrailingZeros8(uint8(renewals)))
+	for a := range h.attemptsOf(h.selectWrites(expiringKinds)).all {
+		if k := h.kindOf(a); k.is("T") || h.attempts[a].base.from&renewals != 0 || !first.Before(timeOfAttempt(a).Add(k.ttl())) {
+			return false
+		}
+	}
+	return renewals != 0
 }
 
 // checkCounter checks that increments add to a number that a majority had acknowledged before them.

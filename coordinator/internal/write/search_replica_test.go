@@ -3,6 +3,7 @@ package write
 import (
 	"bytes"
 	"context"
+	"slices"
 	"strconv"
 	"testing"
 	"time"
@@ -327,5 +328,6 @@ func (c *searchCluster) runAttempt(run *attemptRun) bool {
 	run.actor, run.result = next.own.Mine.Actor, c.intern(next)
 	run.reply = vclock.Token{Seen: rep.token.Seen, Attempts: nameOwnAttempt(&p, &done)}
 
-	return !rep.repeated && !run.held.own.Clock.Covers(next.own.Last()) || !run.withdrawn.IsZero()
+	isNew := slices.ContainsFunc(next.own.Live, func(v kv.Version) bool { return v.Value.Stamp.Time().Equal(run.at) })
+	return (isNew && !rep.repeated) || !run.withdrawn.IsZero()
 }

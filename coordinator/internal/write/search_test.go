@@ -52,7 +52,7 @@ type options struct {
 	hasFastClocks bool // the IDs come from the future, and later writes have earlier ones
 	isOvertaken   bool // each retry is stored before its first attempt
 	forgetsIDs    bool // one attempt may forget the IDs of all earlier writes
-	keepsActors   bool // a replica that holds an earlier attempt continues with the actor of that attempt
+	keepsActors   bool // a value or increment gets the actor of an earlier attempt that its replica holds
 	hasLateStores bool // a coordinator may receive more records between its read and its write
 }
 
@@ -189,7 +189,7 @@ func (s *search) beginWrite(h history, acked set) {
 		kinds = kinds[h.nWrites-1:][:1]
 	}
 	for _, k := range []byte(kinds) {
-		if w.kind = kind(k); w.kind.is("PX") && acked&^h.attemptsOf(h.selectWrites("ODBNT")) != 0 {
+		if w.kind = kind(k); w.kind.is("PX") && acked&^h.attemptsOf(h.selectWrites(replacingKinds)) != 0 {
 			continue // a context decides what a write replaces, so its start matters only to earlier overwrites
 		}
 		for _, w.context = range s.listContexts(&h, w.kind) {
@@ -268,7 +268,7 @@ func (s *search) store(before *history, i int, found, held replica) {
 	a := searchAttempt{write: i, base: held, actor: vclock.Actor(h.n + 1)}
 	var mine vclock.Actor
 	for earlier := range held.from.all {
-		if s.keepsActors && !h.attempts[earlier].isContinued && h.attempts[earlier].stored.from&^held.from == 0 {
+		if s.keepsActors && !w.kind.is("EFR") && !h.attempts[earlier].isContinued && h.attempts[earlier].stored.from&^held.from == 0 {
 			mine = h.attempts[earlier].actor
 		}
 	}
@@ -290,7 +290,8 @@ func (s *search) store(before *history, i int, found, held replica) {
 	h.writes[i].attempts |= 1 << h.n
 	s.addAttempt(h, a)
 	if s.forgetsIDs && !h.hasForgot && i > 0 {
-		h.hasForgot, a.forgets, a.stored.contents = true, true, s.forgetIDs(run.result, w.id.Issued())
+		newest := slices.MaxFunc(h.writes[:i], func(a, b searchWrite) int { return a.id.Compare(b.id) })
+		h.hasForgot, a.forgets, a.stored.contents = true, true, s.forgetIDs(run.result, newest.id.Issued().Add(time.Millisecond))
 		s.addAttempt(h, a)
 	}
 }
@@ -402,10 +403,12 @@ var searchCases = []searchCase{
 	{"forgotten fast IDs", options{forgetsIDs: true, hasFastClocks: true}, size{"O", 3, 4}, []size{{"Oo", 3, 5}}},
 	{"last write wins", options{lastWriteWins: true}, size{"ODo", 3, 3}, []size{{"ODodI", 3, 4}}},
 	{"counters", options{keepsActors: true}, size{"SDIi", 3, 3}, []size{{"SODIi", 3, 4}}},
-	{"counters beside PUTs", options{hasLateStores: true}, size{"PS", 2, 4}, []size{{"PS", 3, 5}}},
+	{"counters beside PUTs", options{hasLateStores: true}, size{"PS", 2, 4}, []size{{"PS", 3, 5}, {"OS", 3, 4}}},
+	{"overtaken counters", options{hasLateStores: true, isOvertaken: true}, size{"PS", 2, 4}, []size{{"PSD", 3, 4}}},
 	{"expiries", options{keepsActors: true}, size{"IiEFr", 3, 3}, []size{{"TIiEFRr", 4, 4}}},
 	{"renewed TTLs", options{isSequence: true}, size{"ORTr", 4, 4}, nil},
-	{"default TTL", options{hasDefaultTTL: true}, size{"TIiEF", 3, 3}, []size{{"TIiEF", 4, 4}}},
+	{"repeated renewals", options{isSequence: true}, size{"IFrr", 4, 4}, nil},
+	{"default TTL", options{hasDefaultTTL: true}, size{"TIisEF", 3, 3}, []size{{"TIisEF", 4, 4}}},
 	{"locks", options{isSequence: true, isOvertaken: true}, size{"TLL", 3, 5}, nil},
 	{"locks beside 0.7", options{isSequence: true, isOvertaken: true, isMixed: true}, size{"TLL", 3, 5}, nil},
 }

@@ -72,3 +72,15 @@ func TestBackupHidesNoValue(t *testing.T) {
 		}
 	}
 }
+
+// TestExpiredOverwriteHidesNoLaterValue gives the greater ID to an overwrite that has expired before the other was written.
+func TestExpiredOverwriteHidesNoLaterValue(t *testing.T) {
+	early, late := addValue(Record{}, 1, 2, true), addValue(Record{}, 2, 1, true)
+	early.Live[0].Value.Expires = 10
+	for written, want := range map[int64]int{9: 0, 10: 1} {
+		late.Live[0].Value.Stamp = Instant(written)
+		if got := early.Merge(late).View(false, time.UnixMilli(20)).Count(); got != want {
+			t.Errorf("with the second write at %d ms, the key shows %d values, want %d", written, got, want)
+		}
+	}
+}

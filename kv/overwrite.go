@@ -9,14 +9,16 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A version can have a flag, whose meaning depends on its kind:
+// An overwrite with a majority replaces all values that a majority holds. If the values of two such overwrites coexist,
+// the writes were therefore concurrent, and readers may treat either as the later one. They choose by write ID, which
+// all attempts at a write share, whereas a late duplicate has a new timestamp.
 //
-//   - A flagged value was written by an overwrite with a majority: see [Record.WithOverwrite].
-//   - A flagged expiry or sum of increments was written without reading a majority: see [Author.IsAlone].
+// The other value is only hidden. Removing it would lose both if the winner turned out to be the duplicate of a write
+// that the loser has replaced.
 //
-// Release 0.7 would refuse a record whose siblings had a new field. The flags are therefore stored in the version
-// vector, as one marker for each actor, which that release carries along. The marker describes the actor's latest
-// run of flagged dots. A version that drops out of this run counts as an ordinary one.
+// These values need a flag, but release 0.7 would refuse a record whose siblings had a new field. The flags are
+// therefore stored in the version vector, as one marker for each actor, which that release carries along. The marker
+// describes the actor's latest run of flagged dots. A value that drops out of this run is an ordinary sibling.
 
 const (
 	// flagMask turns an actor into the actor of its marker, and back.
@@ -32,13 +34,14 @@ func (r Record) isFlagged(d vclock.Dot) bool {
 	return d.Counter <= last && d.Counter+length > last
 }
 
-// withFlag flags the version d, which its actor has just written. The run reaches back to the actor's last version
-// that is still live and has no flag. It may include the dots in between, because no copy that has the marker holds them.
-func (r Record) withFlag(d vclock.Dot) Record {
+// WithOverwrite flags the value d, which this replica has just written in a majority overwrite. The run reaches back to
+// the actor's last live value without a flag. Flagging the replaced dots in between is harmless, because the marker
+// spreads only together with their replacement.
+func (r Record) WithOverwrite(d vclock.Dot) Record {
 	length := min(d.Counter, maxRun)
 	for i := range r.Live {
 		v := &r.Live[i]
-		if v.Dot.Actor == d.Actor && v.Dot != d && v.Value.Kind != KindTombstone && !r.isFlagged(v.Dot) {
+		if v.Dot.Actor == d.Actor && v.Dot != d && v.Value.Kind == KindValue && !r.isFlagged(v.Dot) {
 			length = min(length, d.Counter-v.Dot.Counter)
 		}
 	}
@@ -66,14 +69,6 @@ func (r Record) ClockSize() int {
 	}
 	return n
 }
-
-// WithOverwrite notes that the value d, which this replica has just written, has replaced all that a majority held.
-// Two such values can coexist only if their writes were concurrent, so readers may treat either as the later one. They
-// choose by write ID, because all attempts at a write share it, whereas a late duplicate has a new timestamp.
-//
-// The other value is only hidden. Removing it would lose both if the winner turned out to be the duplicate of a
-// write that the loser has replaced.
-func (r Record) WithOverwrite(d vclock.Dot) Record { return r.withFlag(d) }
 
 // isHidden reports whether v is the value of an overwrite that has lost against a concurrent one. since is when the
 // key last expired.
@@ -127,14 +122,11 @@ func (r Record) ListHidden() (dots []vclock.Dot) {
 	return dots
 }
 
-// WithoutOverwrites prepares r, a record from a backup, for a merge with present. The values of the result neither hide
-// others nor can be hidden, because an overwrite that has missed them need not have been concurrent. Its hidden values are
-// removed, except for those that present holds, and may show by now.
+// WithoutOverwrites prepares r, a record from a backup, for a merge with the record present. It removes the flags, because
+// an overwrite may have missed these values without being concurrent. The hidden values would then appear, so it removes
+// them too. It keeps those that present holds, which clients may see by now.
 func (r Record) WithoutOverwrites(present Record) Record {
-	isOverwrite := func(v Version) bool { return v.Value.Kind == KindValue && r.isFlagged(v.Dot) }
-	out := r.withoutFlagsOf(r.Clock, func(a vclock.Actor) bool {
-		return slices.ContainsFunc(r.Live, func(v Version) bool { return v.Dot.Actor == a && isOverwrite(v) })
-	})
+	out := r.withoutFlagsOf(r.Clock, func(vclock.Actor) bool { return true })
 	if hidden := r.ListHidden(); hidden != nil {
 		out.Set = out.Without(func(v Version) bool { return slices.Contains(hidden, v.Dot) && !present.Holds(v.Dot) })
 	}
