@@ -143,14 +143,20 @@ func (w *rawClient) writeWithRetries(ctx context.Context, method, path, body str
 }
 
 func (w *rawClient) send(ctx context.Context, node, method, path, body, id string) reply {
+	header := make(http.Header)
+	if id != "" {
+		header.Set("X-Starling-Write-Id", id)
+	}
+	return w.sendWithHeader(ctx, node, method, path, body, header)
+}
+
+func (w *rawClient) sendWithHeader(ctx context.Context, node, method, path, body string, header http.Header) reply {
 	req, err := http.NewRequestWithContext(context.WithoutCancel(ctx), method, node+path, strings.NewReader(body))
 	if err != nil {
 		w.t.Error(err)
 		return reply{}
 	}
-	if id != "" {
-		req.Header.Set("X-Starling-Write-Id", id)
-	}
+	req.Header = header
 	resp, err := w.http.Do(req)
 	if err != nil {
 		return reply{outcome: kv.Unknown}
