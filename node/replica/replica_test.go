@@ -58,14 +58,20 @@ func newTestReplica(tb testing.TB, options storage.Options) *testReplica {
 
 func (r *testReplica) open(o storage.Options) {
 	r.tb.Helper()
+	if r.engine = r.disk.Open(); r.isCold {
+		r.engine = coldEngine{r.engine}
+	}
+	r.openStore(o)
+}
+
+// openStore starts the replica on r.engine.
+func (r *testReplica) openStore(o storage.Options) {
+	r.tb.Helper()
 	random := rand.New(rand.NewPCG(1, uint64(r.viewReads)))
 	clock := time.Unix(1, 0)
 	o.Random, o.Now = random.Uint64, func() time.Time {
 		clock = clock.Add(time.Second)
 		return clock
-	}
-	if r.engine = r.disk.Open(); r.isCold {
-		r.engine = coldEngine{r.engine}
 	}
 	store, err := storage.Open(r.engine, o)
 	if err != nil {
