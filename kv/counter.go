@@ -245,9 +245,7 @@ func RootOf(s *Sibling) (root vclock.Dot, ok bool) {
 // older than the increments qualifies.
 func (r Record) findBaseValue(since HLC) (at int, counts bool) {
 	if r.latestNumber(since, math.MaxUint64) < 0 { // common case: the record has no numeric value
-		for i := range r.Live {
-			counts = counts || r.isLiveTotal(i, since)
-		}
+		_, counts = r.Added(since)
 		return -1, counts
 	}
 	at = -1

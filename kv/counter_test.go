@@ -704,7 +704,7 @@ func TestRetriedIncrementStaysRemoved(t *testing.T) {
 			var receipt Record
 			for _, s := range []*testReplica{stranded, retry} {
 				s.add("1", 1)
-				receipt = receipt.Merge(Record{}.Receive(Increment{vclock.Dot{Actor: s.record.Mine.Actor, Counter: 1}, Number{Whole: 1}}, s.authorAt(1)))
+				receipt = receipt.Merge(Record{}.Receive(Increment{s.record.Live[0].Dot, Number{Whole: 1}}, s.authorAt(1)))
 			}
 			if receiptFirst {
 				retry.record = retry.record.Honour(receipt)

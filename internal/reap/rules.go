@@ -79,21 +79,27 @@ func (u Rules) evaluate(s subject, now time.Time) (it Item, ok bool) {
 			it.Drop = append(it.Drop, l.Live[i].Dot)
 		}
 	} else {
-		it.Drop, it.Due = l.expiredSiblings(now)
-		if fold, until := l.planFold(it.Reaping, now); fold.Fold || len(fold.Totals) > 0 {
-			it.Reaping, it.Due = fold, laterOf(it.Due, until)
-		}
-		ok = len(it.Drop) > 0 || it.Fold || len(it.Totals) > 0
-		// Hidden values go first, in a round of their own. Removing the value that hides them, or its ID, would uncover
-		// them, and a copy that misses the round would bring them back after a fold.
-		if hidden := l.ListHidden(); ok && len(hidden) > 0 {
-			it.Reaping, it.Due = kv.Reaping{Drop: hidden}, time.Time{}
-		}
+		it.Reaping, it.Due, ok = l.planParts(now)
 	}
 	if ok && s.key.Kind != 0 && l.dependsOnOwn(it.Reaping) {
 		it.OwnDigest = digestOf(s.key.Own(), s.own)
 	}
 	return it, ok
+}
+
+// planParts returns what may be removed from a record that stays, and when a member may confirm that.
+func (l lifetime) planParts(now time.Time) (p kv.Reaping, due time.Time, ok bool) {
+	p.Drop, due = l.expiredSiblings(now)
+	if fold, until := l.planFold(p, now); fold.Fold || len(fold.Totals) > 0 {
+		p, due = fold, laterOf(due, until)
+	}
+	ok = len(p.Drop) > 0 || p.Fold || len(p.Totals) > 0
+	// Hidden values go first, in a round of their own. Removing the value that hides them, or its ID, would uncover
+	// them, and a copy that misses the round would bring them back after a fold.
+	if hidden := l.ListHidden(); ok && len(hidden) > 0 {
+		return kv.Reaping{Drop: hidden}, time.Time{}, true
+	}
+	return p, due, ok
 }
 
 // evaluateReceipt decides whether a receipt, the record that deduplicates retries of an increment, may be

@@ -218,8 +218,9 @@ func (in *Request) isSpared(v kv.Version) bool {
 	return isAfter(v.Value.Stamp, in.chooseOverwriteCutoff())
 }
 
-// mayWaitForAll reports whether an overwrite below a majority should ask all replicas, rather than spare a version. Under last write wins
-// a put need not, because it hides that version anyway. With local_quorum, it must not wait for other zones whenever it meets a concurrent write.
+// mayWaitForAll reports whether an overwrite below a majority should ask all replicas, rather than spare a version. Under
+// last write wins a put need not, because it hides that version anyway. With local_quorum, it must not wait for other
+// zones whenever it meets a concurrent write.
 func (in *Request) mayWaitForAll(now time.Time) bool {
 	return in.Tombstone || (in.policy == bucket.Siblings && (!in.W.IsLocal() || in.mayBeOlderThan(time.Second, now)))
 }

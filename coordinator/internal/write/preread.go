@@ -153,8 +153,9 @@ func (in *Request) mayMutateAlone() bool {
 	return in.ReadSet == nil && in.AllowsMinority()
 }
 
-// askAllReplicas returns q as a read that calls all replicas at once, for a put or delete. A read on which the write depends may take until the
-// deadline. Any other ends with the replies that arrive in time, so that the write is as available as its w promises.
+// askAllReplicas returns q as a read that calls all replicas at once, for a put or delete. A read on which the write depends
+// may take until the deadline. Any other ends with the replies that arrive in time, so that the write is as available as its
+// w promises.
 func (in *Request) askAllReplicas(q read.Request, now time.Time) read.Request {
 	switch q.Hedge = message.HedgeAll; {
 	case in.isMajorityOverwrite() && in.W.Overlaps(quorum.One, in.N) && !in.W.ByZone():

@@ -207,7 +207,8 @@ func (s *search) checkLaterChanges(h *history, r replica, v view) {
 		unrelated := kv.ValueOf([]byte("0"))
 		unrelated.Stamp = kv.Instant(endOfHistory.UnixMilli())
 		own, _ := kv.Record{}.Put(unrelated, nil, 1, func() vclock.Actor { return 2 * maxSearchAttempts }, time.Time{})
-		r.later = []replica{{contents: s.mergeContents(r.contents, &contents{own: own})}, {contents: s.forgetIDs(r.contents, baseTime.Add(time.Hour))}}
+		withSibling, withoutIDs := s.mergeContents(r.contents, &contents{own: own}), s.forgetIDs(r.contents, baseTime.Add(time.Hour))
+		r.later = []replica{{contents: withSibling}, {contents: withoutIDs}}
 	}
 	s.require(s.lastWriteWins || v.shown&^s.view(r.later[0], endOfHistory).shown == 0, "an unrelated sibling displaces a value", h, r)
 	s.require(s.view(r.later[1], endOfHistory).shown == v.shown, "forgetting the IDs changes the values", h, r)
