@@ -96,10 +96,7 @@ func isMinorityDefault(s *Sibling) bool {
 func (r Record) putExpiry(end int64, mark []Meta, by Author) (Record, vclock.Dot) {
 	r = r.Conclude(by.Stamp)
 	setAt := r.Told()
-	// An earlier setAt would revive a value that this write has missed, and whose TTL has run out since. Without a
-	// majority, it is therefore kept only for a value that has already outlived its own TTL.
-	outlivesTTL := func(v Version) bool { return v.Value.Kind == KindValue && v.Value.Expired(by.Stamp.Time()) }
-	if setAt == 0 || (by.Reach != ReachMajority && !slices.ContainsFunc(r.Live, outlivesTTL)) {
+	if setAt == 0 {
 		setAt = by.Stamp
 	}
 	// Without a home, a tombstone stays, because it keeps a merge from restoring the deleted value.
@@ -204,7 +201,8 @@ func (r Record) isOverruled(s *Sibling) bool {
 	}
 	return isMinorityDefault(s) && slices.ContainsFunc(r.Live, func(v Version) bool {
 		o := &v.Value
-		isMissed := o.Kind == KindValue || (o.Kind == KindEnd && !isMinorityDefault(o))
+		// A later value may come from a put that has seen s and kept it, which an overwrite never does.
+		isMissed := (o.Kind == KindValue && (o.Stamp < s.Stamp || r.isFlagged(v.Dot))) || (o.Kind == KindEnd && !isMinorityDefault(o))
 		return isMissed && o.Expires != 0 && o.Expires < s.Expires && o.Stamp >= r.Notes.getCut()
 	})
 }

@@ -139,6 +139,31 @@ func TestDefaultTTLOfLoneReplica(t *testing.T) {
 	})
 }
 
+// TestPutKeepsDefaultExpiryOfZone writes a value with a short TTL beside a collection, in a healthy cluster.
+func TestPutKeepsDefaultExpiryOfZone(t *testing.T) {
+	playRenewalScene(t, bucket.Change{Properties: bucket.Properties{TTL: time.Hour}}, func(s *renewalScene) {
+		s.must(s.mutate(0, quorum.LocalQuorum, addTo(hashField(0), 1)))
+		s.wait(time.Second)
+		s.must(s.put(0, coordinator.Put{Value: []byte("v"), TTL: time.Second}))
+		s.expectCounter(hashField(0), "1")
+	})
+}
+
+// TestLoneRenewalKeepsMissedValue renews a key at a replica that has missed a value, which has outlived its own TTL.
+func TestLoneRenewalKeepsMissedValue(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		expire := coordinator.Op{Verb: coordinator.VerbExpire, Ends: time.Now().Add(time.Hour).UnixMilli()}
+		s.must(s.mutate(0, quorum.All, addTo(hashField(0), 1), expire))
+		heal := s.isolate(2)
+		s.must(s.put(0, coordinator.Put{Value: []byte("v"), TTL: time.Second}))
+		s.wait(stepGap)
+		s.must(s.mutate(2, quorum.One, expire))
+		heal()
+		s.expectCounter(hashField(0), "1")
+		s.expectValues("v")
+	})
+}
+
 func TestLoneRemovalKeepsExpiry(t *testing.T) {
 	playAlone(t, func(s *overwriteScene, w quorum.Count) {
 		expire := coordinator.Op{Verb: coordinator.VerbExpire, Ends: time.Now().Add(time.Minute).UnixMilli()}

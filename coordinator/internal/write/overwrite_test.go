@@ -241,3 +241,16 @@ func TestOverwritesThatKeepSiblings(t *testing.T) {
 		}
 	}
 }
+
+// TestLoneSetInLinkedBucket checks that the value gets the bucket's TTL, although the key cannot have an expiry.
+func TestLoneSetInLinkedBucket(t *testing.T) {
+	plan := quorum.Plan{Groups: [][]kv.NodeID{{1, 2, 3}}}
+	in := Request{isLinked: true, order: leaderless{}, Fresh: true}
+	in.N, in.W, in.TTL, in.Ops = 3, quorum.One, time.Hour, []message.Op{{Verb: message.VerbSet}}
+	in.PreRead = &read.Result{Plan: plan, Tally: plan.NewTally(quorum.Quorum)}
+	m := mutator{Request: &in, author: kv.Author{Stamp: kv.Instant(1), Mint: new(testReplica).mint}}
+	next, _, err := m.applyAttempt(make([]kv.Record, 1))
+	if err != nil || next[0].record.End() == 0 {
+		t.Errorf("the set has left %+v (error %v)", next, err)
+	}
+}

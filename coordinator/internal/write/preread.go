@@ -205,6 +205,8 @@ func (in *Request) measureReach() kv.Reach {
 	switch {
 	case in.PreRead == nil || in.needsMajority() || in.PreRead.Recount(quorum.Quorum).Progress() == quorum.Reached:
 		return kv.ReachMajority
+	case in.isLinked && in.TTL > 0: // there the default TTL must stay with the value, and no counter or key expiry exists
+		return kv.ReachMajority
 	case !in.W.IsLocal():
 		return kv.ReachMinority
 	case in.isUpgraded:

@@ -153,6 +153,11 @@ func (h *history) isRenewedInTime() bool {
 			return false
 		}
 	}
+	for a := range (h.attemptsOf(h.selectWrites(dataKinds)) &^ (renewals&-renewals - 1)).all {
+		if h.attempts[a].base.from&renewals == 0 { // a write that overtakes the renewal makes the old expiry final
+			return false
+		}
+	}
 	return renewals != 0
 }
 
@@ -179,7 +184,9 @@ func (h *history) listMajorityWrites(among set) (writes set) {
 // checkExpiries checks that an expiry with a majority removes its own value, and what a majority had acknowledged before.
 func (s *search) checkExpiries(h *history, r replica, v view) {
 	for i := range h.listMajorityWrites(h.selectWrites(expiringKinds)).all {
-		if !s.mayExtend(h, i) {
+		// Beside an expiry of the whole key, a late attempt at a TTL can bring its value back: see docs/guarantees.md.
+		mayRestart := h.writes[i].kind.is("T") && h.writes[i].isRetried() && s.hasDefaultTTL
+		if !s.mayExtend(h, i) && !mayRestart {
 			s.require(v.shown&(h.listMajorityWrites(h.writes[i].after)|1<<i) == 0, "expired data returns", h, r)
 		}
 	}

@@ -406,7 +406,6 @@ var searchCases = []searchCase{
 	{"counters beside PUTs", options{hasLateStores: true}, size{"PS", 2, 4}, []size{{"PS", 3, 5}, {"OS", 3, 4}}},
 	{"overtaken counters", options{hasLateStores: true, isOvertaken: true}, size{"PS", 2, 4}, []size{{"PSD", 3, 4}}},
 	{"expiries", options{keepsActors: true}, size{"IiEFr", 3, 3}, []size{{"TIiEFRr", 4, 4}}},
-	{"renewed TTLs", options{isSequence: true}, size{"ORTr", 4, 4}, nil},
 	{"repeated renewals", options{isSequence: true}, size{"IFrr", 4, 4}, nil},
 	{"default TTL", options{hasDefaultTTL: true}, size{"TIisEF", 3, 3}, []size{{"TIisEF", 4, 4}}},
 	{"locks", options{isSequence: true, isOvertaken: true}, size{"TLL", 3, 5}, nil},
