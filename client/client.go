@@ -1,6 +1,7 @@
 package client
 
 import (
+	"context"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -42,6 +43,9 @@ type Config struct {
 	// Discovery controls whether the client uses nodes other than the given endpoints. By default, discovery
 	// is on unless Transport is set, or an endpoint uses https and Roots is not set.
 	Discovery Discovery
+	// DisableSteering makes the client wait for a silent node until an attempt times out. By default it avoids
+	// such a node, hedges late reads, and retries a small write at another endpoint after about a second.
+	DisableSteering bool
 	// Now returns the current time, and Random returns 64 random bits. They are used for write ids and for
 	// retry delays, and default to the system's clock and a random source. Write ids follow the cluster's
 	// time if Now disagrees with it.
@@ -84,6 +88,7 @@ type Client struct {
 	dialer    *dialer
 	scheme    string // URL scheme for discovered endpoints
 	discovery discoveryState
+	prober    prober
 	token     *bearer.Token
 	clock     *writeclock.Clock
 }
@@ -128,6 +133,7 @@ func New(endpoints []string, c Config) (*Client, error) {
 		cfg: c, pool: newPool(given), dialer: d, scheme: scheme, token: token, clock: writeclock.New(c.Now),
 		http: &http.Client{Transport: c.Transport, CheckRedirect: noRedirect},
 	}
+	cl.prober.closing, cl.prober.cancel = context.WithCancel(context.Background())
 	if discover {
 		cl.startDiscovery()
 	}
@@ -159,9 +165,10 @@ func (c Config) discoveryEnabled(scheme string) (bool, error) {
 	return false, fmt.Errorf("discovery %q: choose %q or %q", c.Discovery, DiscoveryOn, DiscoveryOff)
 }
 
-// Close stops discovery and closes idle connections. Requests in progress continue until they finish or time
-// out.
+// Close stops discovery and probes, and closes idle connections. Requests in progress continue until they
+// finish or time out.
 func (c *Client) Close() {
+	c.stopProbes()
 	c.stopDiscovery()
 	c.http.CloseIdleConnections()
 }

@@ -15,21 +15,24 @@ const (
 
 // assignWriteID gives req a new ID with the cluster's time. It learns that time beforehand, because an ID cannot be replaced once an
 // attempt has got no response. It fails if it needs the time from e, and e does not respond.
-func (c *Client) assignWriteID(ctx context.Context, e *endpoint, req *request) error {
-	if err := c.sampleClock(ctx, e, req.timeout); err != nil {
-		return err
+func (c *Client) assignWriteID(ctx context.Context, e *endpoint, req *request, run *attemptLog) error {
+	if c.clock.NeedsSample(e.base.Host) {
+		timeout, f := req.timeout, c.startFlight(e, req, run)
+		if f != nil && run.attempts+1 < c.cfg.Attempts && c.pool.hasUntried(c.cfg.Now(), run.tried, e) {
+			timeout = min(timeout, f.computeRetryDelay())
+		}
+		if err := c.sampleClock(ctx, e, timeout); err != nil {
+			return err
+		}
 	}
-	if other := c.pool.findOtherHealthy(e); other != nil {
+	if other := c.pool.findOtherHealthy(e, c.cfg.Now()); other != nil && c.clock.NeedsSample(other.base.Host) {
 		_ = c.sampleClock(ctx, other, secondSampleTimeout) // the write needs only one endpoint
 	}
 	return setWriteID(req, kv.NewWriteID(c.clock.Now(), c.cfg.Random))
 }
 
-// sampleClock requests the time from e if the clock needs it. The status of the response does not matter.
+// sampleClock requests the time from e. The status of the response does not matter.
 func (c *Client) sampleClock(ctx context.Context, e *endpoint, timeout time.Duration) error {
-	if !c.clock.NeedsSample(e.base.Host) {
-		return nil
-	}
 	probe := request{method: http.MethodGet, path: "/livez", timeout: min(timeout, attemptTimeout(0))}
 	if _, err := c.sendWithTimeout(ctx, e, probe); err != nil {
 		return c.noteUnreachable(ctx, e, err)

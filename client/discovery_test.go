@@ -75,7 +75,7 @@ func (n *network) RoundTrip(r *http.Request) (*http.Response, error) {
 	if r.URL.Path == "/cluster" {
 		n.rosterRequests++
 		body = n.roster(h)
-	} else {
+	} else if r.URL.Path != "/readyz" {
 		n.keys[r.URL.Host]++
 	}
 	n.mu.Unlock()

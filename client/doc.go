@@ -26,7 +26,8 @@
 //
 // Any node can serve any request, so a [Client] takes several endpoints and fails over to the next when one
 // fails. Retries are safe: every write carries a write id, by which the cluster tells a retry from a new
-// write.
+// write. The client also leaves a node that has fallen silent, without waiting for a timeout: see
+// [Config.DisableSteering].
 //
 // A failed request returns an [*Error]. It reports the number of attempts and, for a write, whether the write
 // may have been applied. If a node responded, it wraps a [*kv.Error].

@@ -2,6 +2,7 @@ package client
 
 import (
 	"cmp"
+	"fmt"
 	"net"
 	"net/url"
 	"slices"
@@ -27,8 +28,20 @@ type endpoint struct {
 	failures int       // number of consecutive failures
 	suspect  time.Time // after a failure, other endpoints are preferred until this time
 	busy     time.Time // the node has asked, with Retry-After, for no requests until this time
+	silence  silence
 
 	keepsPathsUntil atomic.Int64 // until this time in Unix nanoseconds, paths are trusted to reach the node unchanged
+}
+
+// annotate adds the address of e to err.
+func (e *endpoint) annotate(err error) error { return fmt.Errorf("%s: %w", e.base.Host, err) }
+
+// visits holds what one request's earlier attempts have met at each endpoint.
+type visits map[*endpoint]visit
+
+type visit struct {
+	count     int
+	notBefore time.Time // the node has asked, with Retry-After, not to repeat the request until this time
 }
 
 // pool chooses the endpoint for each attempt. It is safe for concurrent use.
@@ -39,16 +52,20 @@ type pool struct {
 	// while it is failing.
 	endpoints []*endpoint
 	turn      int // index of the next endpoint in round-robin order
+
+	latencies map[requestKind]latency
+	hedgeDebt int // how many requests it takes to refill the budget for hedges
 }
 
-func newPool(given []*endpoint) *pool { return &pool{given: given, endpoints: slices.Clone(given)} }
+func newPool(given []*endpoint) *pool {
+	return &pool{given: given, endpoints: slices.Clone(given), latencies: map[requestKind]latency{}}
+}
 
-// pick returns the endpoint for the next attempt of a request, and how long to wait before using it. tried[e]
-// is the number of earlier attempts at endpoint e.
+// pick returns the endpoint for the next attempt of a request, and how long to wait before using it.
 //
-// pick prefers endpoints that have neither failed recently nor asked for a delay. Among those it takes the
-// least tried, and breaks ties in round-robin order.
-func (p *pool) pick(now time.Time, tried map[*endpoint]int) (*endpoint, time.Duration) {
+// pick prefers the endpoints with the least trouble. Among those it takes the least tried, and then the one
+// with the shortest silence. It breaks ties in round-robin order.
+func (p *pool) pick(now time.Time, tried visits) (*endpoint, time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	best := 0
@@ -64,14 +81,15 @@ func (p *pool) pick(now time.Time, tried map[*endpoint]int) (*endpoint, time.Dur
 		// meanwhile
 		e.suspect = now.Add(penaltyFor(e.failures))
 	}
-	return e, max(0, e.busy.Sub(now))
+	return e, max(0, e.busy.Sub(now), tried[e].notBefore.Sub(now))
 }
 
-func (p *pool) compare(i, j int, now time.Time, tried map[*endpoint]int) int {
+func (p *pool) compare(i, j int, now time.Time, tried visits) int {
 	a, b := p.endpoints[i], p.endpoints[j]
 	return cmp.Or(
-		cmp.Compare(a.troubleRank(now), b.troubleRank(now)),
-		cmp.Compare(tried[a], tried[b]),
+		cmp.Compare(a.rankTrouble(now, tried[a]), b.rankTrouble(now, tried[b])),
+		cmp.Compare(tried[a].count, tried[b].count),
+		cmp.Compare(a.silence.measure(now), b.silence.measure(now)),
 		cmp.Compare(p.turnsAway(i), p.turnsAway(j)),
 	)
 }
@@ -81,11 +99,27 @@ func (p *pool) turnsAway(i int) int {
 	return (i - p.turn + len(p.endpoints)) % len(p.endpoints)
 }
 
-func (e *endpoint) troubleRank(now time.Time) int {
-	if e.suspect.After(now) || e.busy.After(now) {
-		return 1
+// trouble is a reason to avoid an endpoint. A higher value is a stronger reason.
+type trouble int
+
+const (
+	troubleNone    trouble = iota
+	troubleSilent          // it may only be slow
+	troubleDelayed         // it has failed recently, or has asked for a delay
+	troubleDown            // it has failed, and has served nothing since
+)
+
+func (e *endpoint) rankTrouble(now time.Time, v visit) trouble {
+	isSilent := e.silence.hasBegun(now)
+	switch {
+	case isSilent && e.failures > 0:
+		return troubleDown
+	case e.suspect.After(now) || e.busy.After(now) || v.notBefore.After(now):
+		return troubleDelayed
+	case isSilent:
+		return troubleSilent
 	}
-	return 0
+	return troubleNone
 }
 
 // markResponded records that e responded, and that it wants no requests for retryAfter.
@@ -100,6 +134,9 @@ func (p *pool) markFailed(e *endpoint, now time.Time) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	e.failures++
+	if e.silence.from.After(now) {
+		e.silence.from = now
+	}
 	e.suspect = now.Add(penaltyFor(e.failures))
 	return e.failures == 1
 }
@@ -118,12 +155,17 @@ func penaltyFor(failures int) time.Duration {
 	return min(maxPenalty, firstPenalty<<min(failures-1, 10))
 }
 
-// hasUntried reports whether there is an endpoint that the request has not tried, and that has neither failed
-// recently nor asked for a delay.
-func (p *pool) hasUntried(now time.Time, tried map[*endpoint]int) bool {
+// hasUntried reports whether an endpoint other than current has no trouble, and has not been tried by the request.
+func (p *pool) hasUntried(now time.Time, tried visits, current *endpoint) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return slices.ContainsFunc(p.endpoints, func(e *endpoint) bool { return tried[e] == 0 && e.troubleRank(now) == 0 })
+	return p.hasUntriedLocked(now, tried, current)
+}
+
+func (p *pool) hasUntriedLocked(now time.Time, tried visits, current *endpoint) bool {
+	return slices.ContainsFunc(p.endpoints, func(e *endpoint) bool {
+		return e != current && tried[e].count == 0 && e.rankTrouble(now, visit{}) == troubleNone
+	})
 }
 
 // hasHealthy reports whether any endpoint responded to its last request.
@@ -223,12 +265,12 @@ func (p *pool) unusedNodes(nodes []node, resolvesTo func(host, address string) b
 	})
 }
 
-// findOtherHealthy returns an endpoint other than e that has not failed, or nil if there is none.
-func (p *pool) findOtherHealthy(e *endpoint) *endpoint {
+// findOtherHealthy returns an endpoint other than e that has not failed and is not silent, or nil if there is none.
+func (p *pool) findOtherHealthy(e *endpoint, now time.Time) *endpoint {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, other := range p.endpoints {
-		if other != e && other.failures == 0 {
+		if other != e && other.failures == 0 && !other.silence.hasBegun(now) {
 			return other
 		}
 	}

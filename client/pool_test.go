@@ -77,15 +77,15 @@ func TestPick(t *testing.T) {
 func TestPickPrefersUntried(t *testing.T) {
 	p, now := poolOf(t, "abc"), time.Unix(0, 0)
 	p.markFailed(p.named("c"), now)
-	tried := map[*endpoint]int{p.named("a"): 1}
+	tried := visits{p.named("a"): {count: 1}}
 	for _, want := range []string{"b", "a", "b", "a"} {
 		got, _ := p.pick(now, tried)
 		if got.base.Host != want {
 			t.Fatalf("picked %s after %v, want %s", got.base.Host, tried, want)
 		}
-		tried[got]++
+		tried[got] = visit{count: tried[got].count + 1}
 	}
-	if p.hasUntried(now, tried) {
+	if p.hasUntried(now, tried, nil) {
 		t.Error("a failing endpoint counts as untried")
 	}
 }

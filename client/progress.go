@@ -15,22 +15,24 @@ const (
 type progressReader struct {
 	io.ReadCloser
 
-	timer *time.Timer
-	limit time.Duration
+	timer  *time.Timer
+	limit  time.Duration
+	flight *flight // is told of the progress of a response
 }
 
 // Read implements [io.Reader].
 func (p progressReader) Read(b []byte) (int, error) {
 	p.timer.Reset(p.limit)
+	p.flight.noteProgress()
 	return p.ReadCloser.Read(b)
 }
 
 // trackProgress makes the request's time limit follow the progress of a body, unless that is known to be small.
-func (r request) trackProgress(body io.ReadCloser, length int64) io.ReadCloser {
+func (r request) trackProgress(body io.ReadCloser, length int64, f *flight) io.ReadCloser {
 	if r.timer == nil || (length >= 0 && length <= largeBody) {
 		return body
 	}
-	return progressReader{body, r.timer, r.timeout}
+	return progressReader{body, r.timer, r.timeout, f}
 }
 
 // estimateUploadTime returns the extra time for a retry. The first attempt may have timed out while its body was leaving the

@@ -114,7 +114,7 @@ func (a response) isForeignItem() bool {
 
 func lacksFieldsOfPath(body []byte, path string) bool {
 	switch {
-	case strings.HasPrefix(path, "/buckets"), path == "/tokens/derive":
+	case strings.HasPrefix(path, "/buckets"), path == derivePath:
 		return !hasAnyField(body, "bucket", "buckets", "token")
 	case strings.HasPrefix(path, "/kv/"):
 		return !hasAnyField(body, "keys", "entries")

@@ -47,6 +47,7 @@ type request struct {
 	sendAttempt bool          // whether to send the attempt number in a header
 	hasOwnID    bool          // whether the client generates writeID
 	timer       *time.Timer   // ends the current attempt
+	flight      *flight       // the current attempt, if the rules for silent nodes apply to it
 
 	// encodeBody is set if the write ID goes into the body instead of a header.
 	encodeBody func(kv.WriteID) ([]byte, error)
@@ -79,7 +80,7 @@ func (r request) isWrite() bool { return r.hasOwnID || !r.writeID.IsZero() }
 type attemptLog struct {
 	attempts int
 	sent     int // the attempts that may have reached a node
-	tried    map[*endpoint]int
+	tried    visits
 	outcome  kv.Outcome
 	last     error
 	endpoint string // the endpoint of the last attempt
@@ -87,32 +88,48 @@ type attemptLog struct {
 	needsNewID bool // whether the next attempt generates a write ID
 }
 
+func (r *attemptLog) clone() attemptLog {
+	c := *r
+	c.tried = maps.Clone(r.tried)
+	return c
+}
+
 // do sends req until an attempt succeeds, an error is not retryable, the attempts are used up, or ctx is
 // done.
 func (c *Client) do(ctx context.Context, req request) (response, error) {
-	run := attemptLog{tried: map[*endpoint]int{}, needsNewID: req.hasOwnID}
+	run := attemptLog{tried: visits{}, needsNewID: req.hasOwnID}
 	if err := req.validate(); err != nil {
 		return response{}, run.toError(req, err)
 	}
 	req.pinSessionToken(ctx)
+	return c.makeAttempts(ctx, req, run)
+}
+
+// makeAttempts makes the attempts at req that follow those in run.
+func (c *Client) makeAttempts(ctx context.Context, req request, run attemptLog) (response, error) {
 	for {
+		c.probeSilentEndpoints()
 		e, wait := c.pool.pick(c.cfg.Now(), run.tried)
 		if err := c.sleep(ctx, max(wait, c.backoffDelay(run))); err != nil {
 			return response{}, run.toError(req, run.abortError(err))
 		}
-		res, err := c.makeAttempt(ctx, e, &req, &run)
+		r, isFinal := c.makeAttempt(ctx, e, &req, &run)
+		res, err := r.res, r.err
+		if isFinal {
+			return res, err
+		}
 		if err == nil {
-			res.inDoubt, res.writeID = run.outcome == kv.Unknown, req.writeID
+			res.inDoubt, res.writeID = res.inDoubt || run.outcome == kv.Unknown, req.writeID
 			return res, nil
 		}
-		run.recordFailure(req, e, res.status, err)
+		run.recordFailure(req, e, res.status, err, c.cfg.Now())
 		if c.noteRefusedID(req, req.writeID, err) && run.outcome == kv.NotApplied {
 			run.needsNewID = true
 		}
 		mayRetry := run.needsNewID || isRetryable(req.isWrite(), res.status, err)
 		if ctx.Err() != nil || run.attempts >= c.cfg.Attempts || !mayRetry {
 			if res, err = c.explainHeadFailure(ctx, e, req, err); err != nil {
-				return response{}, run.toError(req, err)
+				return response{status: r.res.status}, run.toError(req, err)
 			}
 			return res, nil
 		}
@@ -120,11 +137,11 @@ func (c *Client) do(ctx context.Context, req request) (response, error) {
 	}
 }
 
-// makeAttempt sets the parts of a request that depend on its earlier attempts, and sends it to e.
-func (c *Client) makeAttempt(ctx context.Context, e *endpoint, req *request, run *attemptLog) (response, error) {
-	if run.needsNewID {
-		if err := c.assignWriteID(ctx, e, req); err != nil {
-			return response{}, unsentError{err}
+// makeAttempt sets the parts of a request that depend on its earlier attempts, and sends it with [Client.tryWithBackup].
+func (c *Client) makeAttempt(ctx context.Context, e *endpoint, req *request, run *attemptLog) (r result, isFinal bool) {
+	if run.needsNewID { // a backup must find the ID, or the two would write under different ones
+		if err := c.assignWriteID(ctx, e, req, run); err != nil {
+			return result{err: unsentError{err}}, false
 		}
 		run.needsNewID, run.sent = false, 0
 	}
@@ -132,10 +149,11 @@ func (c *Client) makeAttempt(ctx context.Context, e *endpoint, req *request, run
 		req.header.Set(headerAttempt, strconv.Itoa(run.sent+1))
 	}
 	attempt := *req
+	attempt.flight = c.startFlight(e, req, run)
 	if run.attempts > 0 {
 		attempt.timeout += req.estimateUploadTime()
 	}
-	return c.tryEndpoint(ctx, e, attempt)
+	return c.tryWithBackup(ctx, e, attempt, run)
 }
 
 // explainHeadFailure repeats a failed HEAD as a GET at e, because a HEAD response has no body that could
@@ -164,18 +182,19 @@ func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req request) (res
 	if err != nil {
 		return response{status: res.status}, c.noteUnreachable(ctx, e, err)
 	}
+	req.flight.noteResponse(res.status)
 	failure := cmp.Or(res.refusal, res.checkOrigin(req), res.toError())
 	if failure == nil {
 		c.pool.markResponded(e, c.cfg.Now(), 0)
 		return res, nil
 	}
-	retryAfter := min(failure.RetryAfter, maxRetryAfter)
 	switch {
-	case req.op == opList: // a failed key listing does not count against the node, which can still serve other kinds of requests
+	// After a failed key listing, or an error about one key, the node can still serve other requests.
+	case req.op == opList, failure.Code != kv.CodeOverloaded && failure.Code != kv.CodeNotReady:
 		c.pool.markResponded(e, c.cfg.Now(), 0)
-	case failure.Code != kv.CodeNotReady:
-		c.pool.markResponded(e, c.cfg.Now(), retryAfter)
-	case c.pool.markNotReady(e, c.cfg.Now(), retryAfter): // the node has just stopped serving requests, so look for a replacement
+	case failure.Code == kv.CodeOverloaded:
+		c.pool.markResponded(e, c.cfg.Now(), failure.RetryAfter)
+	case c.pool.markNotReady(e, c.cfg.Now(), failure.RetryAfter): // the node has just stopped serving requests, so look for a replacement
 		c.onEndpointDown()
 	}
 	return res, failure
@@ -186,7 +205,7 @@ func (c *Client) noteUnreachable(ctx context.Context, e *endpoint, err error) er
 	if ctx.Err() == nil && c.pool.markFailed(e, c.cfg.Now()) {
 		c.onEndpointDown()
 	}
-	return fmt.Errorf("%s: %w", e.base.Host, err)
+	return e.annotate(err)
 }
 
 // sendWithTimeout sends req to e and reads the whole response. It fails if there is no progress within the time limit.
@@ -220,7 +239,7 @@ func (c *Client) roundTrip(ctx context.Context, u *url.URL, req request) (respon
 	if err != nil {
 		return response{}, err
 	}
-	hr.URL, hr.Header, hr.Body = u, req.header.Clone(), req.trackProgress(hr.Body, hr.ContentLength)
+	hr.URL, hr.Header, hr.Body = u, req.header.Clone(), req.trackProgress(hr.Body, hr.ContentLength, nil)
 	if hr.Header == nil {
 		hr.Header = http.Header{}
 	}
@@ -229,7 +248,7 @@ func (c *Client) roundTrip(ctx context.Context, u *url.URL, req request) (respon
 		return response{}, err
 	}
 	defer resp.Body.Close() //nolint:errcheck // the body is fully read or abandoned
-	body, err := io.ReadAll(io.LimitReader(req.trackProgress(resp.Body, resp.ContentLength), maxResponseBytes+1))
+	body, err := io.ReadAll(io.LimitReader(req.trackProgress(resp.Body, resp.ContentLength, req.flight), maxResponseBytes+1))
 	if err == nil && len(body) > maxResponseBytes {
 		err = fmt.Errorf("the response is longer than %d bytes", maxResponseBytes)
 	}
@@ -237,9 +256,10 @@ func (c *Client) roundTrip(ctx context.Context, u *url.URL, req request) (respon
 }
 
 // backoffDelay returns the delay before the next attempt. There is none before the first attempt, and none
-// after a failed dial if a healthy endpoint is still untried.
+// after a failed dial or a silent node if a healthy endpoint is still untried.
 func (c *Client) backoffDelay(run attemptLog) time.Duration {
-	if run.attempts == 0 || isDialError(run.last) && c.pool.hasUntried(c.cfg.Now(), run.tried) {
+	isUnreached := isDialError(run.last) || errors.Is(run.last, errSilent)
+	if run.attempts == 0 || isUnreached && c.pool.hasUntried(c.cfg.Now(), run.tried, nil) {
 		return 0
 	}
 	return c.addJitter(min(maxWait, firstWait<<min(run.attempts-1, 10)))
@@ -271,12 +291,16 @@ func (c *Client) sleep(ctx context.Context, wait time.Duration) error {
 
 // recordFailure records a failed attempt. Once any attempt at a write may have been applied, the outcome
 // stays unknown, whatever later attempts report.
-func (r *attemptLog) recordFailure(req request, e *endpoint, status int, err error) {
+func (r *attemptLog) recordFailure(req request, e *endpoint, status int, err error, now time.Time) {
 	r.attempts++
 	if !isDialError(err) {
 		r.sent++
 	}
-	r.tried[e]++
+	v := visit{count: r.tried[e].count + 1}
+	if nodeErr := kvError(err); nodeErr != nil && req.op != opList {
+		v.notBefore = now.Add(nodeErr.RetryAfter)
+	}
+	r.tried[e] = v
 	r.last, r.endpoint = err, e.base.String()
 	if !req.isWrite() {
 		return

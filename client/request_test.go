@@ -97,7 +97,8 @@ func (tr *transport) hosts() string {
 func newScriptedClient(t *testing.T, steps ...step) (*Client, *transport) {
 	t.Helper()
 	tr := &transport{steps: steps}
-	return newTestClient(t, Config{Transport: tr, Random: func() uint64 { return 0 }}, "http://a", "http://b", "http://c"), tr
+	cfg := Config{Transport: tr, Random: func() uint64 { return 0 }, DisableSteering: true} // probes would take steps out of turn
+	return newTestClient(t, cfg, "http://a", "http://b", "http://c"), tr
 }
 
 // writeValue responds like a node.

@@ -11,6 +11,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
+const derivePath = "/tokens/derive"
+
 // Grant describes what a derived token allows. See [Client.DeriveToken].
 type Grant struct {
 	Role   string // "read" or "write"
@@ -51,7 +53,7 @@ func (c *Client) DeriveToken(ctx context.Context, g Grant) (token DerivedToken, 
 		fields["no_overrides"] = g.NoOverrides
 	}
 	req := request{
-		op: "derive token", method: http.MethodPost, key: kv.Key{Bucket: g.Bucket}, path: "/tokens/derive", header: http.Header{},
+		op: "derive token", method: http.MethodPost, key: kv.Key{Bucket: g.Bucket}, path: derivePath, header: http.Header{},
 		timeout: attemptTimeout(0),
 	}
 	if req.body, err = json.Marshal(fields); err != nil {
