@@ -50,6 +50,7 @@ type attempt struct {
 	session      kv.HLC      // the session token that all tries send
 	conditions   *conditions // of the try in progress; nil if its availability is not checked
 	isAbandoned  bool        // the client no longer waits for this try
+	retry        *attempt    // what the client sent when it abandoned this try
 }
 
 // result is the reply to one attempt. The kind of the operation determines which field is set.
@@ -103,7 +104,7 @@ func (a *attempt) abandonFirstTry() {
 	}
 	w, retry := a.client.w, *a
 	retry.tries, retry.mayBeApplied, retry.conditions = 1, true, nil
-	a.isAbandoned, a.op.StrayUntil = true, math.MaxInt
+	a.isAbandoned, a.retry, a.op.StrayUntil = true, &retry, math.MaxInt
 	w.activeClients++ // the run must also wait for the abandoned try
 	a.client.scheduleAttempt(&retry, w.sched.Now(), (a.op.Node+1)%len(w.machines))
 }
@@ -273,6 +274,9 @@ func (a *attempt) finish(res result) {
 	outcome, code := classifyResult(r.Op, res.err)
 	c := a.conditions
 	a.checkAvailability(code, res.err)
+	if a.retry != nil && r.AwaitsFirst && outcome == check.OK && r.End == 0 {
+		a.isAbandoned, a.retry.isAbandoned = false, true
+	}
 	if a.isAbandoned {
 		if r.StrayUntil = 0; c != nil && !c.reachesAcknowledged(r) {
 			r.StrayUntil = w.history.NextSeq()

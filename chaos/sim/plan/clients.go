@@ -147,6 +147,7 @@ func (g *contentionGenerator) addWrite(kind OpKind, client int, at time.Duration
 	o.HasWriteID = g.withChance(80)
 	if o.Retry = o.HasWriteID && g.withChance(80); o.Retry && g.withChance(70) {
 		o.Patience = g.between(Tick, pick(g.rng, 10*Tick, time.Second/2, time.Second/2))
+		o.AwaitsFirst = o.ID%2 == 1
 	}
 	if o.HasWriteID && g.withChance(25) {
 		o.Upload = g.between(0, maxUpload)

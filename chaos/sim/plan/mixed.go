@@ -267,6 +267,9 @@ func (g *mixGenerator) drawWriteOptions(o *Op) {
 	if o.HasWriteID = g.hasWriteIDs && g.withChance(70); o.HasWriteID {
 		o.Retry, o.MarksFirstAttempt = g.withChance(50), g.withChance(50)
 	}
+	if o.Retry && o.MarksFirstAttempt { // as the client libraries do
+		o.Patience, o.AwaitsFirst = time.Second, true
+	}
 	switch {
 	case o.Kind == Expire:
 		o.TTL = pick(g.rng, 0, time.Hour, g.drawTTL(o.At), g.drawTTL(o.At))

@@ -124,6 +124,8 @@ type Op struct {
 	ClockError time.Duration // how far the client's clock is ahead when it generates the write ID
 	Upload     time.Duration // how long the first try takes to reach its node
 	Patience   time.Duration // if not 0, the client retries after this time, while the first try continues
+	// AwaitsFirst makes the client accept a success of the first try after that. The retry then continues unobserved.
+	AwaitsFirst bool
 }
 
 // String returns the operation's line in a failure report.
@@ -154,6 +156,7 @@ func (o Op) String() string {
 		{o.ClockError != 0, "clock=" + o.ClockError.String()},
 		{o.Upload != 0, "upload=" + o.Upload.String()},
 		{o.Patience != 0, "patience=" + o.Patience.String()},
+		{o.AwaitsFirst, "awaits first"},
 	} {
 		if flag.on {
 			words = append(words, flag.word)
