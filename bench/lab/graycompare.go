@@ -22,7 +22,8 @@ import (
 type GrayCompare struct {
 	Site
 
-	Stores []string `default:"starling,client,etcd" enum:"starling,client,etcd" help:"What to measure: starling, client, etcd."`
+	//nolint:lll // a tag cannot be split
+	Stores []string `default:"starling-all,etcd-all,starling,client,etcd" enum:"starling-all,etcd-all,starling,client,etcd" help:"What to measure: starling-all, etcd-all, starling, client, etcd."`
 	Faults []string `default:"none,pause,disk,kill" enum:"none,pause,disk,kill" help:"Faults to inject: none, pause, disk, kill."`
 	Binary string   `type:"existingfile" placeholder:"FILE" help:"Starling binary for the nodes, such as another release. Default: this one."`
 
@@ -49,9 +50,10 @@ The fault pause suspends one node for --stall, again and again. The fault disk
 holds up the I/O of that node's disk in the same way, and kill ends the node with
 SIGKILL. In etcd, each fault hits the leader in one run and a follower in another.
 
-Starling and etcd get requests on all of their nodes, except on one that is
-paused or killed. The store client is Starling through the Go client, which is
-given only the address of the faulty node.
+The stores starling-all and etcd-all show what an application sees: one client is
+given all nodes, including the faulty one. The stores starling and etcd get no
+requests on a node that is paused or killed. The store client is Starling through
+a Go client that is given only the address of the faulty node.
 
 etcd is skipped if it is not installed, and the fault disk without Linux, root
 and bindfs. To install both on Debian: apt-get install etcd-server bindfs
@@ -138,13 +140,11 @@ type GrayRun struct {
 
 // describeStore returns the name of the run's store in the table and the charts.
 func (r *GrayRun) describeStore() string {
-	switch {
-	case r.Store == storeClient:
-		return "starling, Go client"
-	case r.Role != "":
-		return r.Store + ", " + r.Role
-	}
-	return r.Store
+	name := map[string]string{
+		storeStarlingAll: "starling", storeStarling: "starling, healthy nodes", storeClient: "starling, faulty node",
+		storeEtcdAll: "etcd", storeEtcd: "etcd, healthy nodes",
+	}[r.Store]
+	return strings.TrimSuffix(name+", "+r.Role, ", ")
 }
 
 func (r *GrayRun) countFailures() int64 {
@@ -222,7 +222,7 @@ func planRuns(stores, faults []string) (runs []GrayRun) {
 	for _, fault := range faults {
 		for _, store := range stores {
 			roles := []string{""}
-			if store == storeEtcd && fault != faultNone {
+			if isEtcd(store) && fault != faultNone {
 				roles = []string{roleLeader, roleFollower}
 			}
 			for _, role := range roles {
@@ -272,7 +272,7 @@ func (c *GrayCompare) measureCluster(ctx context.Context, cluster *grayCluster, 
 	if err != nil {
 		return err
 	}
-	if run.Store == storeEtcd {
+	if isEtcd(run.Store) {
 		cfg.Tokens = nil
 	}
 	cfg.Workload.Shares[bench.Read], cfg.Workload.Shares[bench.Update] = c.Reads, 1-c.Reads
@@ -391,18 +391,23 @@ func (r *GrayRun) addErrors(t *Table, method string, s bench.Summary) {
 	}
 }
 
-// drawCharts draws one row for each fault, with a chart for Starling and one for etcd.
+// drawCharts draws one row for each fault, with a chart for Starling and one for etcd. It shows only the clients that are given all
+// nodes, if any were measured.
 func (r *GrayComparison) drawCharts() []byte {
+	runs := slices.DeleteFunc(slices.Clone(r.Runs), func(run GrayRun) bool { return run.Store != storeStarlingAll && run.Store != storeEtcdAll })
+	if len(runs) == 0 {
+		runs = r.Runs
+	}
 	var rows [][]picture.FaultChart
-	for i := range r.Runs {
-		run := &r.Runs[i]
-		if i == 0 || run.Fault != r.Runs[i-1].Fault {
+	for i := range runs {
+		run := &runs[i]
+		if i == 0 || run.Fault != runs[i-1].Fault {
 			rows = append(rows, nil)
 		}
 		row := &rows[len(rows)-1]
 		text, periods := r.describeFault(run.Fault)
 		title := "Starling: " + text
-		if run.Store == storeEtcd {
+		if isEtcd(run.Store) {
 			title = "etcd: " + text
 		}
 		at := slices.IndexFunc(*row, func(c picture.FaultChart) bool { return c.Title == title })

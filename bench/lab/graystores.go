@@ -18,13 +18,17 @@ import (
 
 // The values of --stores, and the roles that the faulty node can have in etcd.
 const (
-	storeStarling = "starling"
-	storeClient   = "client"
-	storeEtcd     = "etcd"
+	storeStarlingAll = "starling-all" // through the Go client, which is given all nodes
+	storeEtcdAll     = "etcd-all"     // through a client that is given all nodes
+	storeStarling    = "starling"
+	storeClient      = "client"
+	storeEtcd        = "etcd"
 
 	roleLeader   = "leader"
 	roleFollower = "follower"
 )
+
+func isEtcd(store string) bool { return store == storeEtcd || store == storeEtcdAll }
 
 // grayPlacement says where the nodes of one run of [GrayCompare] keep their data, and what they do.
 type grayPlacement struct {
@@ -63,28 +67,27 @@ func (c *GrayCompare) findStores(ctx context.Context, p *Program, r *GrayCompari
 	serve := program.Serve(plan, (&Setup{Site: c.Site}).nodeSettings())
 	stores := map[string]startStore{}
 	for _, name := range c.Stores {
-		if name != storeEtcd {
+		if !isEtcd(name) {
 			stores[name] = func(ctx context.Context, at grayPlacement) (*grayCluster, error) {
-				return program.startStarling(ctx, plan, serve, at, name == storeClient)
+				return program.startStarling(ctx, plan, serve, at, name)
 			}
 			continue
 		}
 		etcd, version, missing := peers.FindEtcd(ctx)
 		if r.EtcdVersion = version; missing != "" {
-			r.Skipped = append(r.Skipped, missing)
+			r.Skipped = slices.Compact(append(r.Skipped, missing))
 			continue
 		}
 		stores[name] = func(ctx context.Context, at grayPlacement) (*grayCluster, error) {
-			return startEtcd(ctx, etcd, c.PortBase+peerPorts, at)
+			return startEtcd(ctx, etcd, c.PortBase+peerPorts, at, name)
 		}
 	}
 	return stores, nil
 }
 
-// startStarling starts a Starling cluster. With useClient, the load goes through a Go client that is given only the
-// address of the faulty node.
+// startStarling starts a Starling cluster, and connects to it as the given value of --stores says.
 func (p *Program) startStarling(
-	ctx context.Context, plan devcluster.Plan, serve Args, at grayPlacement, useClient bool,
+	ctx context.Context, plan devcluster.Plan, serve Args, at grayPlacement, store string,
 ) (*grayCluster, error) {
 	nodes, err := p.Start(ctx, plan, at.dir, func(h devcluster.Workspace, n devcluster.Node) []string {
 		args := serve(h, n)
@@ -104,10 +107,14 @@ func (p *Program) startStarling(
 	for _, n := range nodes.Nodes {
 		cluster.adminURLs = append(cluster.adminURLs, n.Admin)
 	}
-	if !useClient {
+	given := nodes.Endpoints()
+	switch store {
+	case storeStarling:
 		return cluster, nil
+	case storeClient:
+		given = given[grayVictim:]
 	}
-	shared, err := client.New([]string{nodes.Nodes[grayVictim].Client}, client.Config{})
+	shared, err := client.New(given, client.Config{})
 	if err != nil {
 		return nil, errors.Join(err, nodes.Stop())
 	}
@@ -120,7 +127,7 @@ func (p *Program) startStarling(
 }
 
 // startEtcd starts an etcd cluster, and gives the faulty node its role.
-func startEtcd(ctx context.Context, program string, port int, at grayPlacement) (*grayCluster, error) {
+func startEtcd(ctx context.Context, program string, port int, at grayPlacement, store string) (*grayCluster, error) {
 	dirs := slices.Repeat([]string{at.dir}, grayNodes)
 	dirs[grayVictim] = cmp.Or(at.victimDir, at.dir)
 	nodes, err := peers.StartEtcd(ctx, program, peers.Location{Dir: at.dir, Port: port}, dirs)
@@ -135,8 +142,12 @@ func startEtcd(ctx context.Context, program string, port int, at grayPlacement) 
 		nodes.Kill()
 		return nil, err
 	}
+	dial := nodes.DialShared(at.serving)
+	if store == storeEtcdAll {
+		dial = nodes.DialBalanced()
+	}
 	return &grayCluster{
-		pids: nodes.PIDs(), dial: nodes.DialShared(at.serving), fill: nodes.Dial(bench.Variant{}, true),
+		pids: nodes.PIDs(), dial: dial, fill: nodes.Dial(bench.Variant{}, true),
 		stop: func() error {
 			nodes.Kill()
 			return nil

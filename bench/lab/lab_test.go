@@ -136,7 +136,7 @@ func TestGrayRunCountsFromFirstMoment(t *testing.T) {
 		return cmp.Or(map[time.Duration]time.Duration{0: 900 * ms, 990 * ms: 400 * ms}[at], ms)
 	})
 	samples[99].Err = io.EOF
-	run := GrayRun{Store: storeEtcd, Role: roleLeader, Fault: faultPause}
+	run := GrayRun{Store: storeEtcdAll, Role: roleLeader, Fault: faultPause}
 	run.summarize(samples, from.Add(time.Second), 4*time.Second, 200*ms)
 	if run.Writes.Requests != 401 || run.Reads.Requests != 0 || math.Abs(run.OverStall-2) > 0.02 || run.Trace[19].Failed != 1 {
 		t.Errorf("%+v", run)

@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/bench"
@@ -96,6 +97,65 @@ func (e *EtcdCluster) DialShared(n int) bench.Dial {
 	return func(_ context.Context, i int) (bench.Conn, error) {
 		return &etcdConn{transport: shared[i%n].transport, base: shared[i%n].base, isShared: true}, nil
 	}
+}
+
+// DialBalanced returns a function whose connections follow the policy of etcd's Go client, clientv3, when it is given all nodes. They
+// send each request to the next node in turn, and leave out a node once its connection has failed.
+//
+// Unlike clientv3, they also repeat a write at the next node if its connection fails, which favors etcd.
+func (e *EtcdCluster) DialBalanced() bench.Dial {
+	b := &etcdBalancer{isDown: make([]atomic.Bool, len(e.processes))}
+	dial := e.DialShared(len(e.processes))
+	return func(ctx context.Context, _ int) (bench.Conn, error) {
+		c := balancedConn{balancer: b}
+		for i := range e.processes {
+			node, err := dial(ctx, i)
+			if err != nil {
+				return nil, err
+			}
+			c.nodes = append(c.nodes, node)
+		}
+		return c, nil
+	}
+}
+
+// etcdBalancer is the state that all connections of [EtcdCluster.DialBalanced] share.
+type etcdBalancer struct {
+	turn   atomic.Uint32
+	isDown []atomic.Bool
+}
+
+// balancedConn implements [bench.Conn].
+type balancedConn struct {
+	balancer *etcdBalancer
+	nodes    []bench.Conn
+}
+
+func (c balancedConn) Get(key []byte) (bench.Reply, error) {
+	return c.sendInTurn(func(node bench.Conn) (bench.Reply, error) { return node.Get(key) })
+}
+
+func (c balancedConn) Put(key, value, token []byte) (bench.Reply, error) {
+	return c.sendInTurn(func(node bench.Conn) (bench.Reply, error) { return node.Put(key, value, token) })
+}
+
+func (balancedConn) Close() error { return nil }
+
+func (c balancedConn) sendInTurn(send func(bench.Conn) (bench.Reply, error)) (reply bench.Reply, err error) {
+	err = errors.New("etcd: all nodes are down")
+	first := int(c.balancer.turn.Add(1))
+	for step := range c.nodes {
+		i := (first + step) % len(c.nodes)
+		if c.balancer.isDown[i].Load() {
+			continue
+		}
+		reply, err = send(c.nodes[i])
+		if _, hasStatus := errors.AsType[*bench.StatusError](err); err == nil || hasStatus || errors.Is(err, context.DeadlineExceeded) {
+			break
+		}
+		c.balancer.isDown[i].Store(true)
+	}
+	return reply, err
 }
 
 // Kill ends all nodes with SIGKILL and waits for them. It is faster than Stop, in which each leader first

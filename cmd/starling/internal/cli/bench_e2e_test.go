@@ -137,6 +137,22 @@ func TestBenchGrayCompareWithoutTools(t *testing.T) {
 	}
 }
 
+// A client that is given all nodes must fail over, in both stores.
+func TestBenchGrayCompareWithAllNodes(t *testing.T) {
+	got := compareGray(t, "--stores=starling-all,etcd-all", "--faults=kill")
+	if len(got.Skipped) > 0 {
+		t.Skip(got.Skipped)
+	}
+	if len(got.Runs) != 3 {
+		t.Fatalf("%+v", got)
+	}
+	for _, run := range got.Runs {
+		if run.Reads.Requests == 0 || (run.Role != "leader" && run.Reads.Failed+run.Writes.Failed > 0) {
+			t.Errorf("%+v", run)
+		}
+	}
+}
+
 // A write to etcd cannot succeed while its leader is paused, so the first writes must take almost the whole pause.
 func TestBenchGrayComparePausesLeader(t *testing.T) {
 	got := compareGray(t, "--stores=client,etcd", "--faults=pause,disk")
