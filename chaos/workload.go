@@ -100,8 +100,7 @@ func (t *tester) newWorkload(ctx context.Context) (_ *workload, err error) {
 const noIDSuffix = "-bare"
 
 // workloadTransport removes the write ID from requests for keys with noIDSuffix. It also removes Retry-After
-// from responses. The client applies that header to the whole node, so one key without a quorum would delay
-// the requests for all other keys.
+// from responses, because the workload must keep testing a node that is not ready, and the client would wait.
 type workloadTransport struct{ *http.Transport }
 
 // RoundTrip implements [http.RoundTripper].
