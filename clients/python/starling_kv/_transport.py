@@ -73,6 +73,8 @@ class Call:
     """Makes the error not_found an ordinary reply."""
 
     tried: list[Endpoint] = field(default_factory=list)
+    retry_at: dict[Endpoint, float] = field(default_factory=dict)
+    """When the Retry-After that this request got from each endpoint ends."""
     attempts: int = 0
     sent: int = 0
     """The number of attempts that may have reached a node."""
@@ -257,7 +259,7 @@ class Transport:
     def _attempt(self, call: Call) -> Steps[Reply]:
         token = yield from self._tokens.get()
         endpoint = yield from self._choose_endpoint(call, token)
-        if (delay := endpoint.busy_until - time.monotonic()) > 0:
+        if (delay := max(endpoint.busy_until, call.retry_at.get(endpoint, 0)) - time.monotonic()) > 0:
             yield Sleep(delay)
         if is_fragile_path(call.path) and endpoint.keeps_paths_until < time.monotonic():
             yield from self._check_paths(endpoint)
@@ -278,7 +280,9 @@ class Transport:
             if not error or (call.allow_missing and error.code == "not_found"):
                 return reply
             if (retry_after := reply.headers.get("retry-after", "")).isdecimal():
-                endpoint.busy_until = time.monotonic() + min(int(retry_after), _MAX_RETRY_AFTER)
+                call.retry_at[endpoint] = time.monotonic() + min(int(retry_after), _MAX_RETRY_AFTER)
+                if error.code in ("overloaded", "not_ready"):  # Other errors may concern only this key or token.
+                    endpoint.busy_until = call.retry_at[endpoint]
 
             # Each of these remedies applies once, and does not count as an attempt.
             if reply.status == 401 and token and not sent_token and endpoint.node is None:

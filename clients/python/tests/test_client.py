@@ -92,6 +92,14 @@ class ClientTest(unittest.TestCase):
         self.connect(failure(429, "over_rate", retry_after="3600"), found()).get("k")
         self.assertAlmostEqual(self.sleep.call_args.args[0], 30, delta=15)
 
+    def test_retry_after_delays_other_requests_only_if_the_node_is_busy(self) -> None:
+        for code, is_delayed in ("quorum_unreached", False), ("overloaded", True), ("not_ready", True):
+            self.sleep.reset_mock()
+            bucket = self.connect(failure(503, code, retry_after="30"), found(), attempts=1)
+            self.assertRaises(StarlingError, bucket.get, "k")
+            bucket.get("other")
+            self.assertEqual(self.sleep.called, is_delayed, code)
+
     def test_proxy_page_is_neither_a_missing_key_nor_a_successful_write(self) -> None:
         bucket = self.connect(*(Response(status, text="<h1>") for status in (404, 200, 200)))
         self.assert_fails(lambda: bucket.get("k"), "bad_response")
