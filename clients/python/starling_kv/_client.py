@@ -16,6 +16,7 @@ from ._options import BatchOptions, Duration, WriteOptions
 from ._pool import Pool
 from ._properties import BucketInfo, parse_bucket
 from ._runners import AsyncRunner, Steps, SyncRunner
+from ._steering import Steering
 from ._transport import Call, SessionToken, Token, Transport
 from ._values import Entry
 
@@ -70,7 +71,7 @@ AsyncSession = BaseSession[AsyncRunner]
 class _BaseClient(_Store[R], ABC):
     def __init__(
         self, endpoints: str | Sequence[str], *, token: Token = None, attempts: int = 8, discovery: bool | None = None,
-        tls: ssl.SSLContext | None = None, transport: CustomTransport = None,
+        tls: ssl.SSLContext | None = None, transport: CustomTransport = None, steering: bool = True,
     ) -> None:
         """Create a client. It connects when it sends its first request.
 
@@ -83,6 +84,7 @@ class _BaseClient(_Store[R], ABC):
             tls: Holds the cluster's CA certificate. All endpoints must then be https:// URLs.
             transport: Replaces the transport of httpx. It must not retry requests itself. If the client is used across forks or
                 event loops, pass a function that creates a transport.
+            steering: Whether to avoid a node that has gone silent, and to repeat its pending requests at another one.
         """
         addresses = [endpoints] if isinstance(endpoints, str) else endpoints
         pool = Pool(addresses)
@@ -90,7 +92,8 @@ class _BaseClient(_Store[R], ABC):
             raise ValueError("tls would be ignored: begin every endpoint with https://, and pass no transport")
         if discovery is None:
             discovery = transport is None and (tls is not None or not pool.is_secure)
-        super().__init__(self._create_runner(tls, transport), Transport(pool, token, attempts, discovery))
+        runner = self._create_runner(tls, transport)
+        super().__init__(runner, Transport(pool, token, attempts, discovery, Steering(pool, steering), runner.can_race))
 
     @abstractmethod
     def _create_runner(self, tls: ssl.SSLContext | None, transport: CustomTransport) -> R: ...
@@ -127,9 +130,7 @@ class Client(_BaseClient[SyncRunner]):
         return SyncRunner(Connections(httpx.Client, tls, transport))
 
     def close(self) -> None:
-        self._runner.connections.refuse_requests()
-        for http in self._runner.connections.detach(None):
-            http.close()
+        self._runner.close()
 
     def __enter__(self) -> Self:
         return self
@@ -145,7 +146,7 @@ class AsyncClient(_BaseClient[AsyncRunner]):
         return AsyncRunner(LoopConnections(tls, transport))
 
     async def aclose(self) -> None:
-        await self._runner.connections.aclose()
+        await self._runner.aclose()
 
     async def __aenter__(self) -> Self:
         return self

@@ -4,6 +4,7 @@ import random
 import re
 import time
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import Any
 
 import httpx
@@ -20,6 +21,14 @@ def is_loopback(url: httpx.URL) -> bool:
     return bool(re.fullmatch(r"127(\.\d+){3}|::1|(.*\.)?localhost", url.host))
 
 
+class _Trouble(IntEnum):
+    NONE = 0
+    SILENT = 1
+    PENALIZED = 2
+    FAILED = 3
+    """Silent after a failure. This ranks last, so that probes test the endpoint instead of the application's requests."""
+
+
 class Endpoint:
     """The address of one node, with its health. Health only guides the choice of a node, so threads update it without a lock."""
 
@@ -30,6 +39,10 @@ class Endpoint:
         self.suspect_until = 0.0  # After a failure, other endpoints are preferred until this time.
         self.busy_until = 0.0  # The node has asked, with Retry-After, for no requests until this time.
         self.last_response = -math.inf
+        self.silent_from = math.inf  # When the first request since the last served one is late. See _steering.
+        self.last_heard = -math.inf  # When any part of a response last arrived, except for a probe.
+        self.passed_probes = 0  # The number since the endpoint last served a request.
+        self.next_probe = 0.0
         self.keeps_paths_until = 0.0  # Until this time, paths are trusted to reach the node unchanged.
         # Over plain HTTP to another machine, the token is withheld until the endpoint asks for it.
         url = httpx.URL(self.url)
@@ -38,11 +51,26 @@ class Endpoint:
     def is_suspect(self) -> bool:
         return self.suspect_until > time.monotonic()
 
-    def is_avoided(self) -> bool:
-        return max(self.suspect_until, self.busy_until) > time.monotonic()
+    def is_silent(self) -> bool:
+        return self.silent_from <= time.monotonic()
+
+    def is_down(self) -> bool:
+        return self.is_suspect() or self.rank_trouble() == _Trouble.FAILED
+
+    def rank_trouble(self) -> _Trouble:
+        if self.is_silent() and self.failures:
+            return _Trouble.FAILED
+        if max(self.suspect_until, self.busy_until) > time.monotonic():
+            return _Trouble.PENALIZED
+        return _Trouble.SILENT if self.is_silent() else _Trouble.NONE
 
     def mark_responded(self) -> None:
         self.failures, self.suspect_until, self.last_response = 0, 0, time.monotonic()
+
+    def mark_probed(self) -> None:
+        """Record a passed probe. It leaves last_response, because it does not show which node is at the address."""
+        self.failures, self.suspect_until, self.silent_from = 0, 0, math.inf
+        self.passed_probes += 1
 
     def mark_failed(self) -> None:
         self.failures += 1
@@ -66,23 +94,33 @@ class Pool:
         self._lock = ProcessLock()
 
     def pick(self, tried: list[Endpoint]) -> Endpoint:
-        """Return a given endpoint. Prefer healthy ones, then those that the request has tried least, and otherwise take turns."""
+        """Return a given endpoint. Prefer healthy ones, then the least tried, then the shortest silence, and otherwise take turns."""
+        now = time.monotonic()
         with self._lock:
-            best = min(self._given, key=lambda e: (e.is_avoided(), tried.count(e)))
+            best = min(self._given, key=lambda e: (e.rank_trouble(), tried.count(e), max(0, now - e.silent_from)))
             self._given = [*(e for e in self._given if e is not best), best]  # A fork must not find the list half changed.
             return best
 
     def find_other_healthy(self, endpoint: Endpoint) -> Endpoint | None:
-        return next((other for other in self._given if other is not endpoint and not other.failures), None)
+        return next((other for other in self._given if other is not endpoint and not other.failures and not other.is_silent()), None)
 
-    def list_spares(self) -> list[Endpoint]:
-        """Return the spares to try for one attempt. They are few, because advertised addresses may be unreachable from here."""
+    def has_choice(self) -> bool:
+        return len(self._given) + len(self._spares) > 1
+
+    def list_candidates(self) -> list[Endpoint]:
+        """Return the endpoints that requests may use now."""
         with self._lock:
-            if not all(e.is_suspect() for e in self._given):
-                return []
-            return sorted((e for e in self._spares if not e.is_suspect()), key=lambda e: (e.is_avoided(), e.failures))[:2]
+            return self._given + self._spares if all(e.is_down() for e in self._given) else self._given
 
-    def claim_probe(self, endpoint: Endpoint) -> bool:
+    def has_alternative(self, tried: list[Endpoint]) -> bool:
+        return any(e not in tried and e.rank_trouble() == _Trouble.NONE for e in self.list_candidates())
+
+    def list_spares(self, tried: list[Endpoint]) -> list[Endpoint]:
+        """Return the spares to try for one attempt. They are few, because advertised addresses may be unreachable from here."""
+        spares = (e for e in self.list_candidates() if e.node is not None and not e.is_down())
+        return sorted(spares, key=lambda e: (e.rank_trouble(), e.failures, tried.count(e)))[:2]
+
+    def claim_roster(self, endpoint: Endpoint) -> bool:
         """Report whether the caller must fetch the member list from the endpoint before it sends a request there."""
         now = time.monotonic()
         with self._lock:

@@ -8,7 +8,7 @@ import random
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Self, TypeVar
 
 import httpx
@@ -18,7 +18,8 @@ from ._encoding import decode_name, drop_none, format_path, format_query, is_fra
 from ._errors import StarlingError, parse_error
 from ._pool import Endpoint, Pool
 from ._process import ProcessLock
-from ._runners import Emit, Items, Resolve, Send, Sleep, Steps
+from ._runners import Emit, Items, Race, Resolve, Send, Sleep, Steps
+from ._steering import MAX_SMALL_BODY, Kind, Monitor, Steering, is_conclusive
 
 T = TypeVar("T")
 Token = str | Callable[[], str | Awaitable[str]] | None
@@ -71,6 +72,7 @@ class Call:
     """Promises that the client has generated all write IDs. Only then can the attempts be numbered."""
     allow_missing: bool = False
     """Makes the error not_found an ordinary reply."""
+    is_listing: bool = False
 
     tried: list[Endpoint] = field(default_factory=list)
     retry_at: dict[Endpoint, float] = field(default_factory=dict)
@@ -88,6 +90,33 @@ class Call:
     token: str = field(default="", repr=False)
     """The access token of the latest attempt."""
 
+    @property
+    def is_read(self) -> bool:
+        """Whether the request changes nothing. Bucket properties are changed by PUT and DELETE without a write ID."""
+        return not self.write and self.method in ("GET", "POST")
+
+    @property
+    def time_limit(self) -> float:
+        return to_seconds(self.options.get("wait") or self.options.get("timeout") or _DEFAULT_TIMEOUT) + _GRACE
+
+    def classify(self) -> Kind | None:
+        """Return None for a long poll, whose duration says nothing about the node."""
+        is_bulk = self.is_listing or self.path == "batch" or len(self.encode_body()) > MAX_SMALL_BODY
+        return None if self.options.get("wait") else Kind(self.is_read, is_bulk)
+
+    def may_leave_early(self) -> bool:
+        """Report whether an attempt may be repeated before its time limit. A large upload may simply be slow."""
+        return self.is_read or (self.write is not None and len(self.encode_body()) <= MAX_SMALL_BODY)
+
+    def encode_body(self) -> bytes:
+        """Return the body. The first call fixes it, with the write IDs in it, for all attempts."""
+        body = self.body() if callable(self.body) else self.body
+        if isinstance(body, dict):
+            body = json.dumps(drop_none(body), ensure_ascii=False, allow_nan=False).encode()
+            self.headers = {**self.headers, "content-type": "application/json"}
+        self.body = body
+        return body or b""
+
     def drop_refused_id(self, error: StarlingError) -> bool:
         """Drop a generated write ID that the cluster has refused, if it is certain that no attempt was applied."""
         if error.code != "write_id_expired" or self.in_doubt or self.write != "header" or not self.has_new_ids:
@@ -99,11 +128,13 @@ class Call:
         """Record the error of one attempt, and make it describe the whole request."""
         self.in_doubt |= error.outcome == "unknown"
         error.outcome = None if not self.write else "unknown" if self.in_doubt else "not_applied"
-        error.message = f"{self.method} /{self.path}: {error.message}"
+        if not error.attempts:  # The last error of a backup is recorded twice: see Transport._race.
+            error.message = f"{self.method} /{self.path}: {error.message}"
         error.attempts, error.write_id, error.context = self.attempts, self.write_id, self.options.get("context")
         return error
 
     def build_request(self, endpoint: Endpoint, token: str, limit: float) -> httpx.Request:
+        body = self.encode_body()
         session_token = (self.session_token or self.session.text) if self.session else None
         headers = {"accept": "application/json", _SESSION: session_token, **self.headers}
         headers.update({header: self.options.get(name) for name, header in _HEADER_OPTIONS.items()})
@@ -113,9 +144,6 @@ class Call:
             headers["x-starling-write-id"] = self.write_id
         if self.write and self.has_new_ids:
             headers["x-starling-attempt"] = str(self.sent + 1)
-        body = self.body() if callable(self.body) else self.body
-        if isinstance(body, dict):
-            body, headers["content-type"] = json.dumps(drop_none(body), ensure_ascii=False, allow_nan=False).encode(), "application/json"
         query = format_query({name: value for name, value in self.options.items() if name not in _HEADER_OPTIONS})
         if body and self.attempts > 1:  # The first attempt may have timed out while its body was leaving the network's buffers.
             limit += min(_MAX_UPLOAD_TIME, len(body) // _MIN_UPLOAD_RATE)
@@ -124,7 +152,7 @@ class Call:
             headers=[_encode_header(name, text) for name, text in drop_none(headers).items()],
             extensions={"timeout": httpx.Timeout(limit, connect=min(limit, _CONNECT_TIMEOUT)).as_dict()},
         )
-        request.stream = _ChunkedBody(body or b"")
+        request.stream = _ChunkedBody(body)
         return request
 
 
@@ -185,9 +213,15 @@ class Reply:
             fields = {"code": "bad_response", "message": f"status {self.status}: {text}"}
         return parse_error(self.status, fields, self.call.write is not None)
 
+    def find_refused_id(self) -> StarlingError | None:
+        """Return the error of a write in a batch whose ID was refused. The batch as a whole succeeds even then."""
+        answers = self.find_json().get("answers", []) if self.call.write == "body" else []
+        errors = (parse_error(answer["status"], answer["error"], True) for answer in answers if "error" in answer)
+        return next((error for error in errors if error.code == "write_id_expired"), None)
+
 
 class Transport:
-    def __init__(self, pool: Pool, token: Token, attempts: int, discovery: bool) -> None:
+    def __init__(self, pool: Pool, token: Token, attempts: int, discovery: bool, steering: Steering, can_race: bool) -> None:
         if attempts < 1:
             raise ValueError("attempts must be at least 1")
         self.attempts = attempts
@@ -195,6 +229,8 @@ class Transport:
         self._pool = pool
         self._tokens = _Tokens(token)
         self._discovery = discovery
+        self._steering = steering
+        self._can_race = can_race
         self._session: SessionToken | None = None
 
     def bind_session(self, session: SessionToken) -> Self:
@@ -208,6 +244,10 @@ class Transport:
         call.session = self._session
         if call.session and call.write:
             call.session_token = call.session_token or call.session.text
+        self._steering.count_request()
+        return (yield from self._send_attempts(call))
+
+    def _send_attempts(self, call: Call) -> Steps[Reply]:
         while True:
             call.attempts += 1
             try:
@@ -246,7 +286,7 @@ class Transport:
         if query.pop("reverse", False):
             query["order"] = "desc"
         while True:
-            page = yield from self.fetch_json(Call("GET", path, query), required)
+            page = yield from self.fetch_json(Call("GET", path, query, is_listing=True), required)
             after = decode_name(page.get("next", ""))
             if after and after == query.get("after"):
                 raise StarlingError("bad_response", "the listing does not advance: check that proxies pass on the query")
@@ -258,20 +298,59 @@ class Transport:
 
     def _attempt(self, call: Call) -> Steps[Reply]:
         token = yield from self._tokens.get()
+        yield from self._steering.start_probes()
         endpoint = yield from self._choose_endpoint(call, token)
         if (delay := max(endpoint.busy_until, call.retry_at.get(endpoint, 0)) - time.monotonic()) > 0:
             yield Sleep(delay)
         if is_fragile_path(call.path) and endpoint.keeps_paths_until < time.monotonic():
-            yield from self._check_paths(endpoint)
+            yield from self._check_paths(endpoint, call)
         if call.write and not call.sent and not call.options.get("write_id"):
-            yield from self._calibrate_clock(endpoint)
+            yield from self._calibrate_clock(endpoint, call)
         if call.write == "header" and not call.write_id:
             call.write_id = call.options.get("write_id") or self.clock.create_write_id()
             call.has_new_ids = not call.options.get("write_id")
-        limit = to_seconds(call.options.get("wait") or call.options.get("timeout") or _DEFAULT_TIMEOUT) + _GRACE
+        monitor, limit = self._steering.monitor(endpoint, call.classify()), call.time_limit
+        if monitor.latency and self._pool.has_choice() and call.attempts < self.attempts and call.may_leave_early():
+            if self._can_race:
+                return (yield from self._race(monitor, call, self._deliver(monitor, call, token, limit)))
+            # Deleting a large collection is slow on a healthy node too, and a retry would not count the items that are gone.
+            if call.is_read or limit < LONG_TIMEOUT:
+                limit = self._steering.shorten_limit(monitor, call.tried, limit)
+        return (yield from self._deliver(monitor, call, token, limit))
+
+    def _race(self, monitor: Monitor, call: Call, attempt: Steps[Reply]) -> Steps[Reply]:
+        """Run an attempt, and start the remaining ones beside it if its node stays silent. The write IDs must be fixed by now."""
+        sent = call.sent + 1  # The pending attempt counts as sent, even if it later fails to connect.
+        backup: Call | None = None
+
+        def back_up() -> Steps[Reply]:
+            nonlocal backup
+            may_hedge = call.is_read and call.attempts == 1 and call.options.get("hedge") != "off"
+            yield from self._steering.await_silence(monitor, call.tried, may_hedge)
+            log.info("retrying %s /%s, because %s is silent", call.method, call.path, monitor.endpoint.url)
+            call.in_doubt = True
+            backup = replace(call, sent=sent)
+            return (yield from self._send_attempts(backup))
+
+        def is_final(outcome: Reply | BaseException, is_first: bool) -> bool:
+            if not is_first:
+                return is_conclusive(outcome.find_refused_id() if isinstance(outcome, Reply) else outcome)
+            # The failure of a write decides nothing, because its backup may be applied.
+            return not backup or isinstance(outcome, Reply) or (call.is_read and is_conclusive(outcome))
+
+        try:
+            reply: Reply = yield Race(attempt, back_up(), is_final)
+            return reply
+        finally:
+            if backup:
+                call.attempts, call.sent = backup.attempts, backup.sent
+
+    def _deliver(self, monitor: Monitor, call: Call, token: str, limit: float) -> Steps[Reply]:
+        """Send an attempt to the monitor's endpoint, and raise the error in its response."""
+        endpoint = monitor.endpoint
         while True:
             sent_token = endpoint.gets_token
-            reply = yield from self._exchange(endpoint, call, token, limit)
+            reply = yield from self._exchange(monitor, call, token, limit)
             error = reply.find_error()
             if error and error.code == "not_ready":
                 endpoint.mark_failed()
@@ -294,26 +373,31 @@ class Transport:
                 raise error
             call.sent -= 1
 
-    def _calibrate_clock(self, endpoint: Endpoint) -> Steps[None]:
+    def _calibrate_clock(self, endpoint: Endpoint, call: Call) -> Steps[None]:
         """Learn the cluster's time before a write, because its ID cannot be replaced once an attempt has got no response."""
         if self.clock.needs_sample(endpoint.url):
-            yield from self._send_public(endpoint, "livez")
+            yield from self._send_auxiliary(endpoint, call, Call("GET", "livez", {}))
         if (other := self._pool.find_other_healthy(endpoint)) and self.clock.needs_sample(other.url):
             with contextlib.suppress(StarlingError):  # The write needs only one endpoint.
-                yield from self._send_public(other, "livez", _SECOND_SAMPLE_TIMEOUT)
+                yield from self._send_auxiliary(other, call, Call("GET", "livez", {}), limit=_SECOND_SAMPLE_TIMEOUT)
 
-    def _send_public(self, endpoint: Endpoint, path: str, limit: float = _DEFAULT_TIMEOUT + _GRACE) -> Steps[Reply]:
-        """Send an auxiliary request that needs no token."""
+    def _send_auxiliary(
+        self, endpoint: Endpoint, call: Call, auxiliary: Call, token: str = "", limit: float = _DEFAULT_TIMEOUT + _GRACE
+    ) -> Steps[Reply]:
+        """Send a request that prepares an attempt of call. If it fails, that attempt has not been sent."""
+        monitor = self._steering.monitor_auxiliary(endpoint)
+        if call.attempts < self.attempts:
+            limit = self._steering.shorten_limit(monitor, [*call.tried, endpoint], limit)
         try:
-            return (yield from self._exchange(endpoint, Call("GET", path, {}), "", limit))
+            return (yield from self._exchange(monitor, auxiliary, token, limit))
         except StarlingError as failure:
             failure.outcome = "not_applied"
             raise
 
-    def _check_paths(self, endpoint: Endpoint) -> Steps[None]:
+    def _check_paths(self, endpoint: Endpoint, call: Call) -> Steps[None]:
         """Raise an error unless paths reach the node unchanged."""
         for path in _PATH_PROBES:
-            error = (yield from self._send_public(endpoint, path)).find_error()
+            error = (yield from self._send_auxiliary(endpoint, call, Call("GET", path, {}))).find_error()
             if error and error.retryable:
                 raise error
             if not error or error.code != "no_route":
@@ -323,28 +407,28 @@ class Transport:
 
     def _choose_endpoint(self, call: Call, token: str) -> Steps[Endpoint]:
         discover = self._discovery and not token.startswith(_DERIVED_TOKEN_PREFIX)
-        for spare in self._pool.list_spares() if discover else []:
+        for spare in self._pool.list_spares(call.tried) if discover else []:
             with contextlib.suppress(StarlingError):
-                yield from self._probe(spare, token)
+                yield from self._check_roster(spare, call, token)
+                call.tried.append(spare)
                 return spare
         endpoint = self._pool.pick(call.tried)
         call.tried.append(endpoint)
         if endpoint.failures:
             endpoint.start_penalty()  # This request tests whether the endpoint has recovered. Keep the others away meanwhile.
         if discover:
-            yield from self._probe(endpoint, token)
+            yield from self._check_roster(endpoint, call, token)
         return endpoint
 
-    def _probe(self, endpoint: Endpoint, token: str) -> Steps[None]:
+    def _check_roster(self, endpoint: Endpoint, call: Call, token: str) -> Steps[None]:
         """Fetch the member list from an endpoint if that is due. Raise an error if the endpoint must not be used."""
-        if not self._pool.claim_probe(endpoint):
+        if not self._pool.claim_roster(endpoint):
             return
-        call = Call("GET", "cluster", {}, headers={"prefer": "return=minimal"})
+        roster = Call("GET", "cluster", {}, headers={"prefer": "return=minimal"})
         try:
-            reply = yield from self._exchange(endpoint, call, token, _CONNECT_TIMEOUT)
-        except StarlingError as error:
+            reply = yield from self._send_auxiliary(endpoint, call, roster, token, _CONNECT_TIMEOUT)
+        except StarlingError:
             self._pool.expire_roster()
-            error.outcome = "not_applied"
             raise
         # An expired token would otherwise keep the client from verifying any spare.
         if reply.status == 401 and endpoint.gets_token and self._tokens.discard(token):
@@ -353,20 +437,22 @@ class Transport:
             endpoint.mark_failed()
             raise StarlingError("unreachable", f"{endpoint.url} does not lead to node {endpoint.node}")
 
-    def _exchange(self, endpoint: Endpoint, call: Call, token: str, limit: float) -> Steps[Reply]:
+    def _exchange(self, monitor: Monitor, call: Call, token: str, limit: float) -> Steps[Reply]:
         """Send one HTTP request, and read its response."""
-        call.token, began = token, time.monotonic()
+        endpoint, call.token = monitor.endpoint, token
+        request = call.build_request(endpoint, token, limit)
+        call.sent += 1  # A request that is cancelled may have arrived too.
+        monitor.note_sending()
         try:
-            response, body = yield Send(call.build_request(endpoint, token, limit))
+            response, body = yield Send(request, monitor.note_progress)
         except httpx.TransportError as cause:
             endpoint.mark_failed()
-            error = StarlingError("unreachable", f"{endpoint.url}: {cause!r}", outcome="not_applied", retryable=True)
-            if not isinstance(cause, httpx.ConnectError | httpx.ConnectTimeout | httpx.PoolTimeout):
-                call.sent += 1
-                error.outcome = "unknown"
+            error = StarlingError("unreachable", f"{endpoint.url}: {cause!r}", outcome="unknown", retryable=True)
+            if isinstance(cause, httpx.ConnectError | httpx.ConnectTimeout | httpx.PoolTimeout):
+                call.sent -= 1
+                error.outcome = "not_applied"
             raise error from cause
-        call.sent += 1
-        self.clock.observe(endpoint.url, response.headers.get("date", ""), time.monotonic() - began)
+        self.clock.observe(endpoint.url, response.headers.get("date", ""), time.monotonic() - monitor.sent)
         if call.session:
             call.session.advance(response.headers.get(_SESSION, ""))
         return Reply(response.status_code, response.headers, body, call)

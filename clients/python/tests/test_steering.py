@@ -1,0 +1,381 @@
+"""These tests run in virtual time, against mock nodes named a, b and c. They check docs/retries.md#silent-nodes."""
+
+import asyncio
+import contextlib
+import itertools
+import json
+import math
+import multiprocessing
+import selectors
+import threading
+import unittest
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
+from unittest import mock
+
+import httpx
+from httpx import Request, Response
+from starling_kv import AsyncClient, Client, Get, Put, StarlingError
+
+
+class Received(NamedTuple):
+    node: str
+    time: float
+    request: Request
+
+
+def failure(status: int, code: str) -> Response:
+    return Response(status, json={"code": code, "message": code, "outcome": "not_applied"})
+
+
+def succeed(request: Request) -> Response:
+    if request.url.path == "/v1/batch":
+        return Response(200, json={"answers": [{"status": 204}]})
+    if request.url.path == "/v1/cluster":
+        nodes = [{"name": name, "client_addr": f"{name}:1", "member": True} for name in "abc"]
+        return Response(200, json={"cluster_id": "id", "node": request.url.host, "nodes": nodes})
+    if request.method == "GET" or not request.url.path.startswith("/v1/kv"):
+        return Response(200, json={"events": [{"synced": True}], "cursor": "c", "removed": 1}, headers={"x-starling-context": "c"})
+    return Response(204)
+
+
+class MockCluster(unittest.TestCase):
+    def setUp(self) -> None:
+        self.now = 1000.0
+        self.enterContext(mock.patch("time.monotonic", lambda: self.now))
+        self.enterContext(mock.patch("time.time_ns", lambda: int((1.8e9 + self.now) * 1e9)))
+        self.latency = dict.fromkeys("abc", 0.001)
+        self.replies: dict[str, Callable[[Request], Response]] = {}
+        self.received: list[Received] = []
+
+    def receive(self, request: Request) -> float:
+        """Return how long the client waits for the response."""
+        self.received.append(Received(request.url.host, self.now, request))
+        return min(self.latency[request.url.host], float(request.extensions["timeout"]["read"]))
+
+    def respond(self, request: Request, waited: float) -> Response:
+        if waited == request.extensions["timeout"]["read"]:
+            raise httpx.ReadTimeout("")
+        return self.replies.get(request.url.host, succeed)(request)
+
+    def find(self, path: str = "/v1/kv") -> list[Received]:
+        return [r for r in self.received if r.request.url.path.startswith(path)]
+
+    def list_nodes(self, path: str = "/v1/kv") -> str:
+        return "".join(r.node for r in self.find(path))
+
+    def list_headers(self, name: str) -> list[str]:
+        return [r.request.headers[name] for r in self.find()]
+
+
+def in_virtual_time(test: Callable[[Any], Awaitable[None]]) -> Callable[[Any], None]:
+    """Run a test in an event loop that advances the clock instead of waiting. The test must leave no task behind."""
+
+    def run(self: "AsyncSteeringTest") -> None:
+        def select(timeout: float) -> list[Any]:
+            self.now += timeout + 1e-9
+            return []
+
+        async def main() -> None:
+            await test(self)
+            await self.client.aclose()
+            self.assertEqual(asyncio.all_tasks(), {asyncio.current_task()})
+
+        selector = selectors.DefaultSelector()
+        with mock.patch.object(selector, "select", select), asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selector)) as r:
+            r.run(main())
+
+    return run
+
+
+class AsyncSteeringTest(MockCluster):
+    async def connect(self, nodes: str = "abc", rounds: int = 10, **settings: Any) -> None:
+        """Create a client that has measured the latencies, and uses node a next."""
+
+        async def handle(request: Request) -> Response:
+            await asyncio.sleep(waited := self.receive(request))
+            return self.respond(request, waited)
+
+        self.client = AsyncClient([f"{name}:1" for name in nodes], transport=httpx.MockTransport(handle), **settings)
+        self.bucket = self.client.bucket("b")
+        for _ in range(rounds * len(nodes)):
+            await self.bucket.get("k")
+            await self.put()
+        self.received.clear()
+        self.began = self.now
+
+    async def put(self, value: str = "v") -> None:
+        await self.bucket.put("k", value, context=None)
+
+    async def read_for(self, seconds: int) -> None:
+        for _ in range(10 * seconds):
+            await self.bucket.get("k")
+            await asyncio.sleep(0.1)
+
+    def assert_elapsed(self, seconds: float) -> None:
+        self.assertAlmostEqual(self.now - self.began, seconds, delta=0.01)
+
+    @in_virtual_time
+    async def test_late_read_is_hedged_and_its_node_is_avoided_until_a_probe_passes(self) -> None:
+        await self.connect()
+        self.latency["a"] = math.inf
+        await self.bucket.get("k")
+        self.assert_elapsed(0.021)
+        await self.read_for(5)
+        self.assertEqual(self.list_nodes().count("a"), 1)
+        self.assertEqual(self.list_nodes("/readyz"), "aaaa")
+        self.assertEqual(self.find("/readyz")[0].request.headers["prefer"], "allow-full")
+        self.latency["a"] = 0.001
+        await self.read_for(2)
+        self.assertIn("a", self.list_nodes()[-3:])
+
+    @in_virtual_time
+    async def test_cancellation_counts_against_the_node(self) -> None:
+        await self.connect()
+        self.latency["a"] = math.inf
+        for _ in range(9):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(0.1):
+                    await self.put()
+        self.assertEqual(self.list_nodes(), "abcbcbcbc")
+
+    @in_virtual_time
+    async def test_idle_client_sends_nothing_and_closing_ends_a_probe(self) -> None:
+        await self.connect()
+        self.latency["a"] = math.inf
+        await self.bucket.get("k")
+        await asyncio.sleep(60)
+        self.assertEqual(self.list_nodes("/readyz"), "")
+        self.began = self.now
+        await self.bucket.get("k")
+        await self.client.aclose()
+        self.assertEqual(self.list_nodes("/readyz"), "a")
+        self.assert_elapsed(0)
+
+    @in_virtual_time
+    async def test_node_that_passes_probes_but_serves_nothing_is_tried_less_often(self) -> None:
+        await self.connect()
+        self.replies["a"] = lambda request: Response(200) if request.url.path == "/readyz" else failure(503, "quorum_unreached")
+        await self.read_for(17)
+        times = [r.time for r in self.find() if r.node == "a"]
+        self.assertEqual([int(later - earlier) for earlier, later in itertools.pairwise(times)], [1, 2, 4, 8])
+
+    @in_virtual_time
+    async def test_write_leaves_after_a_second_under_the_same_id(self) -> None:
+        await self.connect()
+        self.latency["a"] = self.latency["b"] = math.inf
+        await self.put()
+        self.assert_elapsed(2)
+        self.assertEqual(self.list_headers("x-starling-attempt"), ["1", "2", "3"])
+        self.assertEqual(len(set(self.list_headers("x-starling-write-id"))), 1)
+
+    @in_virtual_time
+    async def test_refused_retry_waits_for_the_first_attempt(self) -> None:
+        for status, code in (409, "write_id_expired"), (507, "disk_full"), (503, "overloaded"):
+            self.latency["a"], self.replies = 0.001, {}
+            await self.connect(attempts=2)
+            self.latency["a"], self.replies["b"] = 3, mock.Mock(return_value=failure(status, code))
+            await self.put()
+            self.assertEqual(self.list_nodes(), "ab")
+
+    @in_virtual_time
+    async def test_batch_with_a_refused_id_waits_for_the_first_attempt(self) -> None:
+        await self.connect()
+        refusal = {"status": 409, "error": {"code": "write_id_expired", "message": "", "outcome": "not_applied"}}
+        self.latency["a"], self.replies["b"] = 3, lambda _: Response(200, json={"answers": [refusal]})
+        [result] = await self.client.batch([Put("b", "k", "v")])
+        self.assertIsNone(result.error)
+        first, second = (json.loads(r.request.content) for r in self.find("/v1/batch"))
+        self.assertEqual(first, second)
+
+    @in_virtual_time
+    async def test_overtaken_write_gets_no_new_id_and_an_unknown_outcome(self) -> None:
+        await self.connect()
+        self.latency["a"], self.replies["b"] = math.inf, lambda _: failure(409, "write_id_expired")
+        with self.assertRaises(StarlingError) as caught:
+            await self.put()
+        error = caught.exception
+        self.assertEqual((error.message, error.outcome, error.attempts), ("PUT /kv/b/k: write_id_expired", "unknown", 2))
+        self.assertEqual(self.list_headers("x-starling-write-id"), [error.write_id] * 2)
+
+    @in_virtual_time
+    async def test_refusal_of_the_first_attempt_ends_a_read_but_not_a_write(self) -> None:
+        await self.connect()
+        self.latency |= {"a": 1.2, "b": 0.5}
+        self.replies["a"] = lambda _: failure(412, "precondition")
+        await self.put()
+        self.latency["a"], self.latency["b"], self.replies = 0.001, 0.001, {}
+        await self.connect()
+        self.latency |= {"a": 0.1, "b": 0.5}
+        self.replies["a"] = lambda _: failure(400, "bad_request")
+        with self.assertRaises(StarlingError):
+            await self.bucket.get("k")
+        self.assert_elapsed(0.1)
+
+    @in_virtual_time
+    async def test_some_requests_stay_at_their_node(self) -> None:
+        requests: list[tuple[dict[str, Any], Callable[[], Awaitable[object]]]] = [
+            ({}, lambda: self.put("v" * 40_000)), ({}, lambda: anext(self.bucket.watch())), ({}, lambda: self.bucket.set_properties()),
+            ({"attempts": 1}, lambda: self.bucket.get("k")), ({"steering": False}, lambda: self.bucket.get("k")),
+        ]
+        for settings, request in requests:
+            self.latency["a"] = 0.001
+            await self.connect(**settings)
+            self.latency["a"] = 5
+            with contextlib.suppress(StarlingError):  # The mock does not know bucket properties.
+                await request()
+            self.assertEqual(self.list_nodes("/"), "a")
+
+    @in_virtual_time
+    async def test_request_stays_at_a_node_that_serves_others(self) -> None:
+        await self.connect()
+        self.latency["a"] = 3
+        write = asyncio.create_task(self.put())
+        await asyncio.sleep(0.001)
+        self.latency["a"] = 0.001
+        while not write.done():
+            await self.bucket.get("k")
+            await asyncio.sleep(0.004)
+        self.assertEqual([r.node for r in self.find() if r.request.method == "PUT"], ["a"])
+
+    @in_virtual_time
+    async def test_distant_cluster_gets_no_extra_requests(self) -> None:
+        self.latency = dict.fromkeys("abc", 0.9)
+        await self.connect(rounds=1)
+        self.latency = dict.fromkeys("abc", 1.5)
+        await self.read_for(1)
+        await self.put()
+        self.assertEqual(len(self.received), 11)
+
+    @in_virtual_time
+    async def test_no_request_moves_to_a_node_that_is_silent_too(self) -> None:
+        await self.connect()
+        self.latency = dict.fromkeys("abc", 3)
+        await asyncio.gather(*(self.put() for _ in range(3)))
+        self.assertEqual(self.list_nodes(), "abc")
+
+    @in_virtual_time
+    async def test_hedges_have_a_budget(self) -> None:
+        await self.connect()
+        self.latency["a"] = math.inf
+        await asyncio.gather(*(self.bucket.get("k") for _ in range(450)))
+        hedges = [r for r in self.find() if 0.01 < r.time - self.began < 0.9]
+        self.assertEqual((len(hedges), len(self.find())), (100, 600))
+
+    @in_virtual_time
+    async def test_batch_of_reads_has_its_own_estimate(self) -> None:
+        await self.connect()
+        self.latency["a"] = math.inf
+        await self.client.batch([Get("b", "k")])
+        self.assert_elapsed(1)
+
+    @in_virtual_time
+    async def test_clock_sample_leaves_a_silent_node_as_unsent(self) -> None:
+        await self.connect(rounds=0)
+        self.latency["a"] = math.inf
+        await self.put()
+        self.assertLess(self.now - self.began, 2.1)
+        self.assertEqual(self.list_headers("x-starling-attempt"), ["1"])
+
+    @in_virtual_time
+    async def test_failed_probe_lets_a_discovered_node_take_over(self) -> None:
+        await self.connect("a", discovery=True)
+        self.latency["a"] = math.inf
+        await self.put()
+        self.assertLess(self.now - self.began, 2.5)
+        await self.read_for(10)
+        self.assertEqual(self.list_nodes().count("a"), 1)
+        self.latency["a"] = 0.001
+        await self.read_for(2)
+        self.assertEqual(self.list_nodes()[-1], "a")
+
+
+class SyncSteeringTest(MockCluster):
+    def connect(self, **settings: Any) -> None:
+        """Create a client whose node a has just gone silent. Its probes block until probe_ends is set."""
+
+        def handle(request: Request) -> Response:
+            waited = self.receive(request)
+            if request.url.path == "/readyz":
+                self.probes.append(threading.current_thread())
+                self.probe_began.set()
+                self.assertTrue(self.probe_ends.wait(20))
+                return Response(200)
+            self.now += waited
+            return self.respond(request, waited)
+
+        def sleep(seconds: float) -> None:
+            self.now += seconds
+
+        self.enterContext(mock.patch("time.sleep", sleep))
+        self.probes: list[threading.Thread] = []
+        self.probe_began, self.probe_ends = threading.Event(), threading.Event()
+        self.client = self.enterContext(Client(["a:1", "b:1", "c:1"], transport=httpx.MockTransport(handle), **settings))
+        self.addCleanup(self.probe_ends.set)
+        self.bucket = self.client.bucket("b")
+        for _ in range(3):
+            self.bucket.put("k", "v")
+        self.received.clear()
+        self.latency["a"], self.began = math.inf, self.now
+
+    def start_probe(self) -> None:
+        """The probe is due by the time that this read has left node a."""
+        self.bucket.get("k")
+        self.assertTrue(self.probe_began.wait(20))
+
+    def test_write_leaves_after_a_second_under_the_same_id(self) -> None:
+        self.connect()
+        self.bucket.put("k", "v", context=None)
+        self.assertAlmostEqual(self.now - self.began, 1, delta=0.1)
+        self.assertEqual(self.list_headers("x-starling-attempt"), ["1", "2"])
+        self.assertEqual(len(set(self.list_headers("x-starling-write-id"))), 1)
+
+    def test_last_healthy_node_gets_the_full_time(self) -> None:
+        self.connect()
+        self.latency = dict.fromkeys("abc", 3)
+        self.bucket.get("k")
+        self.assertEqual(self.list_nodes(), "abc")
+
+    def test_deleting_a_collection_gets_the_full_time(self) -> None:
+        self.connect()
+        self.latency["a"] = 30
+        self.bucket.set("k").delete()
+        self.assertEqual(self.list_nodes("/"), "a")
+
+    def test_steering_can_be_turned_off(self) -> None:
+        self.connect(steering=False)
+        self.latency["a"] = 5
+        for _ in range(4):
+            self.bucket.get("k")
+        self.assertEqual(self.list_nodes("/"), "abca")
+
+    def test_callers_do_not_wait_for_a_probe(self) -> None:
+        self.connect()
+        self.start_probe()
+        for _ in range(6):
+            self.now += 0.5
+            self.bucket.get("k")
+        self.assertEqual(self.list_nodes().count("a"), 1)
+        [probe] = self.probes
+        self.assertTrue(probe.is_alive() and probe.daemon)
+        self.latency["a"] = 0.001
+        self.probe_ends.set()
+        probe.join()
+        self.bucket.get("k")
+        self.assertEqual(self.list_nodes()[-1], "a")
+
+    def test_child_neither_relies_on_nor_waits_for_the_probe_of_its_parent(self) -> None:
+        def check() -> None:
+            self.probe_began, self.probe_ends = threading.Event(), threading.Event()
+            self.now += 5
+            self.start_probe()
+            self.probe_ends.set()
+            self.client.close()
+            self.assertFalse(self.probes[-1].is_alive())
+
+        self.connect()
+        self.start_probe()
+        child = multiprocessing.get_context("fork").Process(target=check, daemon=True)
+        child.start()
+        child.join(30)
+        self.assertEqual(child.exitcode, 0)
