@@ -93,6 +93,14 @@ func refusesAllIDs(requests []BatchRequest, results []BatchResult) bool {
 	return true
 }
 
+// refusesAnyID reports whether the response to a batch refuses one of its writes because of the ID.
+func refusesAnyID(res response) bool {
+	var body batchResponseJSON
+	return json.Unmarshal(res.body, &body) == nil && slices.ContainsFunc(body.Answers, func(a batchResultJSON) bool {
+		return a.Error != nil && a.Error.Code == kv.CodeWriteIDExpired
+	})
+}
+
 // sendBatch sends req, which encodes the given requests. Each call generates new write IDs.
 func (c *Client) sendBatch(ctx context.Context, req request, requests []BatchRequest) ([]BatchResult, error) {
 	res, err := c.do(ctx, req)
@@ -102,9 +110,7 @@ func (c *Client) sendBatch(ctx context.Context, req request, requests []BatchReq
 	if err != nil {
 		return nil, err
 	}
-	var body struct {
-		Answers []batchResultJSON `json:"answers"`
-	}
+	var body batchResponseJSON
 	if json.Unmarshal(res.body, &body) != nil || len(body.Answers) != len(requests) {
 		failed := &Error{Op: req.op, Attempts: 1, WriteID: res.writeID, Err: fmt.Errorf("unexpected response: %s", res.errorText())}
 		if req.isWrite() {
@@ -199,6 +205,10 @@ func (r *BatchRequest) toJSON() map[string]any {
 	set("if_none_match", r.IfNoneMatch, r.IfNoneMatch != "")
 	set("write_id", r.WriteID.String(), !r.WriteID.IsZero())
 	return out
+}
+
+type batchResponseJSON struct {
+	Answers []batchResultJSON `json:"answers"`
 }
 
 type batchResultJSON struct {

@@ -94,7 +94,10 @@ type flight struct {
 	kind      requestKind
 	lateDelay time.Duration
 	sent      time.Time
-	mayHedge  bool // guarded by the pool's mutex
+	// isLong marks a write with many steps, such as deleting a collection. It is slow on a healthy node too, and a retry would not count
+	// the items that are gone. So it stays until its node has failed a probe.
+	isLong   bool
+	mayHedge bool // guarded by the pool's mutex
 }
 
 func (f *flight) computeRetryDelay() time.Duration { return max(minRetryDelay, 2*f.lateDelay) }
@@ -107,6 +110,7 @@ func (c *Client) startFlight(e *endpoint, req *request, run *attemptLog) *flight
 		return nil
 	}
 	f := &flight{pool: c.pool, endpoint: e, now: c.cfg.Now, kind: kind, sent: c.cfg.Now()}
+	f.isLong = kind.isWrite && req.timeout >= attemptTimeout(longTimeout)
 	f.mayHedge = !kind.isWrite && run.attempts == 0 && req.query.Get("hedge") != "off"
 	c.pool.mu.Lock()
 	defer c.pool.mu.Unlock()
@@ -158,6 +162,8 @@ func (f *flight) claimBackup(tried visits) (wait time.Duration, isHedge bool) {
 		return f.computeRetryDelay() - quiet, false
 	case quiet < f.lateDelay:
 		return f.lateDelay - quiet, false
+	case f.isLong && f.endpoint.failures == 0:
+		return recheckInterval, false
 	case !p.hasUntriedLocked(now, tried, f.endpoint), isHedge && p.hedgeDebt+requestsPerHedge > maxHedgeDebt:
 		return recheckInterval, false
 	case isHedge:
@@ -173,9 +179,9 @@ type result struct {
 }
 
 // isConclusive reports whether no other attempt could have a better result.
-func (r result) isConclusive() bool {
+func (r result) isConclusive(req *request) bool {
 	if r.err == nil {
-		return true
+		return req.encodeBody == nil || !refusesAnyID(r.res)
 	}
 	isRefused := r.res.status >= http.StatusBadRequest && r.res.status < http.StatusInternalServerError
 	return isRefused && r.res.status != http.StatusTooManyRequests && CodeOf(r.err) != kv.CodeWriteIDExpired
@@ -197,13 +203,13 @@ func (c *Client) tryWithBackup(ctx context.Context, e *endpoint, req request, ru
 	var backup *result
 	finish := c.runWhenSilent(req.flight, run.tried, func(isHedge bool) {
 		backup = c.makeBackupAttempts(backupCtx, e, req, run.clone(), isHedge)
-		if backup.isConclusive() {
+		if backup.isConclusive(&req) {
 			endFirst()
 		}
 	})
 	r.res, r.err = c.tryEndpoint(firstCtx, e, req)
 	// A write's failure decides nothing, because the backup may be applied.
-	isDecided := r.err == nil || (!req.isWrite() && r.isConclusive())
+	isDecided := r.err == nil || (!req.isWrite() && r.isConclusive(&req))
 	if isDecided {
 		endBackup()
 	}

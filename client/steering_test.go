@@ -220,6 +220,41 @@ func TestOverlappingAttemptsAtAWrite(t *testing.T) {
 	}
 }
 
+func TestBatchWaitsForItsFirstAttemptIfABusyKeyRefusesTheRetry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, g := newWarmClient(t, Config{})
+		g.change(func(r *http.Request) (time.Duration, step) {
+			if r.URL.Host == "a" {
+				return 3 * time.Second, step{status: 200, body: `{"answers":[{"status":204}]}`}
+			}
+			return 0, step{status: 200, body: `{"answers":[{"status":409,"error":{"code":"write_id_expired"}}]}`}
+		})
+		results, err := c.Batch(t.Context(), []BatchRequest{{Op: BatchPut, Key: key}}, Batch{})
+		if err != nil || results[0].Err != nil || countSent(g.change(nil), "b", batchPath) != 1 {
+			t.Errorf("the batch returned %+v, %v", results, err)
+		}
+	})
+}
+
+func TestLongWriteLeavesOnlyANodeThatFailsAProbe(t *testing.T) {
+	for probeTakes, attempts := range map[time.Duration]int{time.Millisecond: 1, forever: 2} {
+		synctest.Test(t, func(t *testing.T) {
+			c, g := newWarmClient(t, Config{})
+			g.change(func(r *http.Request) (time.Duration, step) {
+				if r.URL.Path == "/readyz" {
+					return probeTakes, step{}
+				}
+				return 20 * time.Second, step{}
+			})
+			_, err := c.Delete(t.Context(), key, Write{Items: true})
+			sent := slices.DeleteFunc(g.change(nil), func(r sentRequest) bool { return r.method != http.MethodDelete })
+			if err != nil || len(sent) < attempts || (attempts == 1 && len(sent) > 1) {
+				t.Errorf("if a probe takes %v, the client sends %d attempts: %v", probeTakes, len(sent), err)
+			}
+		})
+	}
+}
+
 func TestFailedHedgeDoesNotFailTheRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, g := newWarmClient(t, Config{Attempts: 2})

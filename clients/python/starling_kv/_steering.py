@@ -112,15 +112,15 @@ class Steering:
         """Return the time limit for a request that has to end before the next attempt can begin."""
         return min(limit, monitor.latency.retry_delay) if monitor.latency and self._pool.has_alternative(tried) else limit
 
-    def await_silence(self, monitor: Monitor, tried: list[Endpoint], may_hedge: bool) -> Steps[None]:
-        """Return when the next attempt may start beside the monitor's pending one."""
+    def await_silence(self, monitor: Monitor, tried: list[Endpoint], may_hedge: bool, is_long: bool) -> Steps[None]:
+        """Return when the next attempt may start beside the monitor's pending one. A long write also needs a failed probe."""
         latency = monitor.latency
         assert latency
         while True:
             quiet = time.monotonic() - max(monitor.sent, monitor.endpoint.last_heard)
             hedges = may_hedge and not monitor.has_response and self._budget >= _HEDGE_COST and quiet < latency.retry_delay
             delay = (latency.late_delay if hedges else latency.retry_delay) - quiet
-            if delay <= 0 and self._pool.has_alternative(tried):
+            if delay <= 0 and self._pool.has_alternative(tried) and (not is_long or monitor.endpoint.failures):
                 self._budget -= _HEDGE_COST if hedges else 0
                 return
             yield Sleep(delay if delay > 0 else _RECHECK_INTERVAL)

@@ -108,6 +108,10 @@ class Call:
         """Report whether an attempt may be repeated before its time limit. A large upload may simply be slow."""
         return self.is_read or (self.write is not None and len(self.encode_body()) <= MAX_SMALL_BODY)
 
+    def is_long_write(self) -> bool:
+        """Deleting a large collection is slow on a healthy node too, and a retry would not count the items that are gone."""
+        return not self.is_read and self.time_limit >= LONG_TIMEOUT
+
     def encode_body(self) -> bytes:
         """Return the body. The first call fixes it, with the write IDs in it, for all attempts."""
         body = self.body() if callable(self.body) else self.body
@@ -313,8 +317,7 @@ class Transport:
         if monitor.latency and self._pool.has_choice() and call.attempts < self.attempts and call.may_leave_early():
             if self._can_race:
                 return (yield from self._race(monitor, call, self._deliver(monitor, call, token, limit)))
-            # Deleting a large collection is slow on a healthy node too, and a retry would not count the items that are gone.
-            if call.is_read or limit < LONG_TIMEOUT:
+            if not call.is_long_write():
                 limit = self._steering.shorten_limit(monitor, call.tried, limit)
         return (yield from self._deliver(monitor, call, token, limit))
 
@@ -326,7 +329,7 @@ class Transport:
         def back_up() -> Steps[Reply]:
             nonlocal backup
             may_hedge = call.is_read and call.attempts == 1 and call.options.get("hedge") != "off"
-            yield from self._steering.await_silence(monitor, call.tried, may_hedge)
+            yield from self._steering.await_silence(monitor, call.tried, may_hedge, call.is_long_write())
             log.info("retrying %s /%s, because %s is silent", call.method, call.path, monitor.endpoint.url)
             call.in_doubt = True
             backup = replace(call, sent=sent)
