@@ -79,7 +79,7 @@ export async function runBatch(transport: Transport, requests: BatchRequest[], o
   while (pending.length > 0) {
     try {
       const reply = await transport.send({
-        method: "POST", path: "/batch", options, query: { sloppy, monotonic, exact }, sessionToken,
+        method: "POST", path: "/batch", isBulk: true, options, query: { sloppy, monotonic, exact }, sessionToken,
         write: pending.some((slot) => slot.request.op !== "get") ? "body" : undefined, json: { requests: pending },
         hasNewIds: !pending.some((slot) => slot.hasCallersId), sent,
       });
@@ -111,7 +111,7 @@ export async function runBatch(transport: Transport, requests: BatchRequest[], o
 export async function runAtomic(transport: Transport, requests: AtomicRequest[], options: WriteOptions): Promise<Entry[]> {
   if (requests.length === 0) return [];
   const reply = await transport.send({
-    method: "POST", path: "/batch", options, write: requests.some(({ op }) => op !== "get") ? "header" : undefined,
+    method: "POST", path: "/batch", isBulk: true, options, write: requests.some(({ op }) => op !== "get") ? "header" : undefined,
     json: { atomic: true, requests: requests.map((request) => encodeRequest(request)) },
   });
   return parseResults(reply, requests);

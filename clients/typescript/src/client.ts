@@ -61,7 +61,7 @@ export class Session extends Store {
   }
 }
 
-/** A client for one cluster. It does no work in the background, so it does not have to be closed. */
+/** A client for one cluster. Its only background work is brief probes that requests start, so it does not have to be closed. */
 export class Client extends Store {
   /** Each endpoint is the address of a node or a proxy, as host:port or as a URL. In a browser, a path such as "/db" works too. */
   constructor(endpoints: string | readonly string[], options: ClientOptions = {}) {

@@ -12,7 +12,9 @@ export interface ClientOptions {
    * and with a custom fetch, because the nodes are then usually behind a proxy. It is always off with a derived token.
    */
   discovery?: boolean;
-  /** Receives the error of each attempt that will be retried. */
+  /** Whether to avoid silent nodes, hedge late reads and retry early: see "Silent nodes" in docs/retries.md. The default is true. */
+  steering?: boolean;
+  /** Receives the error of each attempt that will be retried. The hedge of a late read is not reported. */
   onRetry?: (error: StarlingError) => void;
   /** Replaces Date.now. */
   now?: () => number;

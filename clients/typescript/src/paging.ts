@@ -5,7 +5,7 @@ import type { Request, Transport } from "./transport.js";
 export async function* fetchPages<Page>(transport: Transport, request: Omit<Request, "method">): AsyncGenerator<Page> {
   let after = request.query?.after;
   for (;;) {
-    const reply = await transport.send({ ...request, method: "GET", query: { ...request.query, after } });
+    const reply = await transport.send({ ...request, method: "GET", isBulk: true, query: { ...request.query, after } });
     const page = reply.json<Page & { next?: Text }>("keys", "items");
     const next = decodeName(page.next ?? "");
     if (next && next === after) throw reply.reject("repeats the previous page");

@@ -10,9 +10,16 @@ export class Endpoint {
   failures = 0;
   /** After a failure, other endpoints are preferred until this time. */
   suspectUntil = 0;
-  /** The node has asked, with Retry-After, for no requests until this time. */
+  /** The node is overloaded or not ready, and has asked with Retry-After for no requests until this time. */
   busyUntil = 0;
   lastResponse = -Infinity;
+  /** The node is silent from this time on, unless it serves a request. Only steering sets this and the next three fields. */
+  silentFrom = Infinity;
+  /** When the node last sent a response of any status, or a part of a large one. Probes do not count. */
+  lastHeard = -Infinity;
+  /** The number of probes that the node has passed since it last served a request. */
+  passedProbes = 0;
+  probeDue = 0;
   /** Until this time, paths are trusted to reach the node unchanged. */
   keepsPathsUntil = 0;
   /** Over plain HTTP to another machine, the token is withheld until the endpoint asks for it. */
@@ -28,8 +35,28 @@ export class Endpoint {
     return this.suspectUntil > performance.now();
   }
 
-  get isAvoided(): boolean {
-    return this.isSuspect || this.busyUntil > performance.now();
+  get isSilent(): boolean {
+    return this.silentFrom <= performance.now();
+  }
+
+  /** A silent node that has failed stays down after its penalty, so that probes test it instead of callers' requests. */
+  get isDown(): boolean {
+    return this.isSuspect || (this.isSilent && this.failures > 0);
+  }
+
+  /** Ranks the reasons to avoid the endpoint. It is 0 if there is none. */
+  get trouble(): number {
+    if (this.isSilent && this.failures > 0) return 3;
+    if (this.isSuspect || this.busyUntil > performance.now()) return 2;
+    return Number(this.isSilent);
+  }
+
+  /** Records a passed probe. A probe does not show which node has responded, so a discovered address must be verified again. */
+  markRecovered(): void {
+    this.failures = this.suspectUntil = 0;
+    this.silentFrom = Infinity;
+    this.lastResponse = -Infinity;
+    this.passedProbes++;
   }
 
   markResponded(): void {
@@ -68,27 +95,44 @@ export class Pool {
     this.isSecure = this.#given.some((e) => e.url.startsWith("https:"));
   }
 
-  /** Returns a given endpoint. It prefers healthy ones, then those that the request has tried least, and otherwise takes turns. */
-  pick(tried: Endpoint[]): Endpoint {
-    const count = (e: Endpoint) => tried.filter((other) => other === e).length;
-    const [best] = [...this.#given].sort((a, b) => Number(a.isAvoided) - Number(b.isAvoided) || count(a) - count(b));
+  get size(): number {
+    return this.#given.length + this.#spares.length;
+  }
+
+  /** Returns the best given endpoint. Equally good ones take turns. */
+  pick(tried: readonly Endpoint[]): Endpoint {
+    const [best] = [...this.#given].sort((a, b) => compareEndpoints(a, b, tried));
     this.#given.push(...this.#given.splice(this.#given.indexOf(best), 1));
     return best;
   }
 
   findOtherHealthy(endpoint: Endpoint): Endpoint | undefined {
-    return this.#given.find((other) => other !== endpoint && other.failures === 0);
+    return this.#given.find((other) => other !== endpoint && other.failures === 0 && !other.isSilent);
+  }
+
+  /** Returns the endpoints that requests may use at present. */
+  listCandidates(): readonly Endpoint[] {
+    return this.#needsSpares ? [...this.#given, ...this.#spares] : this.#given;
+  }
+
+  /** Reports whether the next attempt of a request would go to an endpoint that is untried and without trouble. */
+  hasAlternative(tried: readonly Endpoint[]): boolean {
+    return this.listCandidates().some((e) => e.trouble === 0 && !tried.includes(e));
+  }
+
+  get #needsSpares(): boolean {
+    return this.#given.every((e) => e.isDown);
   }
 
   /** Returns the spares to try for one attempt. They are few, because advertised addresses may be unreachable from here. */
-  listSpares(): Endpoint[] {
-    if (!this.#given.every((e) => e.isSuspect)) return [];
+  listSpares(tried: readonly Endpoint[]): Endpoint[] {
+    if (!this.#needsSpares) return [];
     const usable = this.#spares.filter((e) => !e.isSuspect);
-    return usable.sort((a, b) => Number(a.isAvoided) - Number(b.isAvoided) || a.failures - b.failures).slice(0, 2);
+    return usable.sort((a, b) => compareEndpoints(a, b, tried) || a.failures - b.failures).slice(0, 2);
   }
 
   /** Reports whether the caller must fetch the member list from the endpoint before it sends a request there. */
-  claimProbe(endpoint: Endpoint): boolean {
+  claimRoster(endpoint: Endpoint): boolean {
     const now = performance.now();
     if (now < this.#rosterDue) {
       return endpoint.failures > 0 || (endpoint.node !== undefined && now - endpoint.lastResponse > IDENTITY_LIFETIME);
@@ -117,6 +161,14 @@ export class Pool {
     this.#spares = [...spares.splice(Math.floor(Math.random() * spares.length)), ...spares];
     return true;
   }
+}
+
+/** Prefers the endpoint with less trouble, then the one that the request has tried less often, and then the shorter silence. */
+function compareEndpoints(a: Endpoint, b: Endpoint, tried: readonly Endpoint[]): number {
+  const now = performance.now();
+  const count = (e: Endpoint) => tried.filter((other) => other === e).length;
+  const silence = (e: Endpoint) => Math.max(0, now - e.silentFrom);
+  return a.trouble - b.trouble || count(a) - count(b) || silence(a) - silence(b);
 }
 
 function parseEndpoint(address: string): string {

@@ -11,38 +11,53 @@ export async function sleep(milliseconds: number, signal?: AbortSignal): Promise
   deadline.close();
 }
 
-/** A signal that aborts after a time limit, or together with the caller's signal. */
-export class Deadline {
+/** A signal that aborts on request, or together with the caller's signal. */
+export class Scope {
   readonly #controller = new AbortController();
   readonly signal = this.#controller.signal;
-  readonly ended = new Promise<void>((resolve) => this.signal.addEventListener("abort", () => resolve()));
   readonly #parent?: AbortSignal;
-  readonly #follow = () => this.#controller.abort(this.#parent?.reason);
-  #timer?: ReturnType<typeof setTimeout>;
+  readonly #follow = () => this.abort(this.#parent?.reason);
 
-  constructor(milliseconds: number, parent?: AbortSignal) {
+  constructor(parent?: AbortSignal) {
     this.#parent = parent;
     parent?.addEventListener("abort", this.#follow);
     if (parent?.aborted) this.#follow();
+  }
+
+  abort(reason?: unknown): void {
+    this.#controller.abort(reason);
+  }
+
+  close(): void {
+    this.#parent?.removeEventListener("abort", this.#follow);
+  }
+}
+
+/** A scope that also aborts after a time limit. */
+export class Deadline extends Scope {
+  readonly ended = new Promise<void>((resolve) => {
+    if (this.signal.aborted) resolve();
+    else this.signal.addEventListener("abort", () => resolve());
+  });
+  #timer?: ReturnType<typeof setTimeout>;
+
+  constructor(milliseconds: number, parent?: AbortSignal) {
+    super(parent);
     this.restart(milliseconds);
   }
 
   restart(milliseconds: number): void {
     this.pause();
-    this.#timer = setTimeout(() => this.#controller.abort(new Error(`no response within ${milliseconds} ms`)), milliseconds);
-  }
-
-  abort(reason: unknown): void {
-    this.#controller.abort(reason);
+    this.#timer = setTimeout(() => this.abort(new Error(`no response within ${milliseconds} ms`)), milliseconds);
   }
 
   pause(): void {
     clearTimeout(this.#timer);
   }
 
-  close(): void {
+  override close(): void {
     this.pause();
-    this.#parent?.removeEventListener("abort", this.#follow);
+    super.close();
   }
 }
 

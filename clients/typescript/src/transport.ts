@@ -3,6 +3,7 @@ import { badRequest, convertNetworkError, parseError, readErrorBody, StarlingErr
 import { checkConditions, type ClientOptions, type Conditions, type WriteOptions } from "./options.js";
 import { type Endpoint, Pool, type Roster } from "./pool.js";
 import { detectSizeLimit, isFragilePath, PATH_PROBES } from "./proxies.js";
+import { type History, LARGE_BODY, type Monitor, Steering } from "./steering.js";
 import { backoffDelay, Clock, Deadline, sleep } from "./time.js";
 import { isDerived, Tokens } from "./tokens.js";
 import { CONTEXT } from "./values.js";
@@ -12,12 +13,11 @@ const DEFAULT_TIMEOUT = 5000;
 const GRACE = 5000;
 /** The time limit for deleting a collection, which may be large. */
 export const LONG_TIMEOUT = 60_000;
-const PROBE_TIMEOUT = 3000;
+const ROSTER_TIMEOUT = 3000;
 const SECOND_SAMPLE_TIMEOUT = 1000;
 const MAX_RETRY_AFTER = 30_000;
 const PATH_CHECK_INTERVAL = 60_000;
-/** A body above this size gets extra time: as much as it needs at the nodes' minimum rate, but at most the lifetime of a write ID. */
-const LARGE_BODY = 32 * 1024;
+/** A large body gets extra time: as much as it needs at the nodes' minimum rate, but at most the lifetime of a write ID. */
 const MIN_BYTES_PER_MILLISECOND = 8;
 const MAX_UPLOAD_TIME = 120_000;
 const SESSION = "x-starling-session";
@@ -41,6 +41,8 @@ export interface Request {
   hasNewIds?: boolean;
   /** The number of attempts that earlier requests have made with these IDs. */
   sent?: number;
+  /** Marks a batch or a listing, whose latency is measured separately. */
+  isBulk?: boolean;
   /** Makes the error not_found an ordinary reply. */
   allowMissing?: boolean;
   /** Leaves the body of a successful response unread, in `Reply.stream`. */
@@ -94,19 +96,24 @@ export function allowsNewId({ code, outcome }: StarlingError): boolean {
 }
 
 /** The state of one request across its attempts. */
-class Call {
+class Call implements History {
   readonly tried: Endpoint[] = [];
+  /** The times before which endpoints have asked, with Retry-After, not to get this request again. */
+  readonly notBefore = new Map<Endpoint, number>();
   attempts = 0;
   /** The number of attempts that may have reached a node. */
   sent: number;
   /** Once an attempt may have been applied, the outcome stays unknown, whatever later attempts report. */
   inDoubt = false;
-  hasRenewedToken = false;
+  /** The access token that has replaced a rejected one. Its own rejection is final. */
+  renewedToken?: string;
   writeId?: string;
-  /** The access token of the latest attempt. */
+  /** The access token of the attempt that has succeeded. */
   token = "";
   /** All attempts of a write send this token. A newer one may cover data that is newer than the write ID, and fail the retry. */
   readonly sessionToken?: string;
+  #body?: Uint8Array;
+  #isOvertaken = false;
 
   constructor(readonly request: Request) {
     this.sent = request.sent ?? 0;
@@ -118,6 +125,30 @@ class Call {
   get hasOwnIds(): boolean {
     const { write, options, hasNewIds = false } = this.request;
     return write !== undefined && !options.writeId && (write === "header" || hasNewIds);
+  }
+
+  /** The first use encodes the body, which creates the write IDs of a batch. */
+  get body(): Uint8Array | undefined {
+    const { body, json } = this.request;
+    return (this.#body ??= json === undefined ? body : toBytes(JSON.stringify(json)));
+  }
+
+  get traits(): History["traits"] {
+    const { method, write, isBulk = false, stream = false } = this.request;
+    const isRead = !write && (method === "GET" || method === "POST");
+    // A watch waits on purpose, and a change of properties has no write ID that would make an early retry safe.
+    return { isRead, isBulk, isLarge: (this.body?.length ?? 0) > LARGE_BODY, isExempt: stream || !(isRead || write) };
+  }
+
+  /** Frees the number of an attempt that no node has accepted, unless a concurrent attempt may have taken the next one. */
+  noteUnsent(): void {
+    if (!this.#isOvertaken) this.sent--;
+  }
+
+  /** Records that the next attempt starts while the one at this endpoint is pending, and may still be applied. */
+  recordOvertaken({ url }: Endpoint): StarlingError {
+    this.#isOvertaken = true;
+    return this.recordFailure(new StarlingError("unreachable", `${url}: no response yet`, { outcome: "unknown", retryable: true }));
   }
 
   /** Only the refusal of a first attempt casts doubt on the clock, because a busy key also refuses retries whose time is right. */
@@ -150,6 +181,7 @@ export class HttpTransport implements Transport {
   readonly discardToken = (token: string): void => void this.#tokens.discard(token);
   readonly #fetch: NonNullable<ClientOptions["fetch"]>;
   readonly #pool: Pool;
+  readonly #steering: Steering;
   readonly #tokens: Tokens;
   readonly #discovery: boolean;
 
@@ -161,6 +193,14 @@ export class HttpTransport implements Transport {
     // Browsers refuse to run fetch as a method of another object.
     this.#fetch = (url, init) => (options.fetch ?? fetch)(url, init);
     this.#pool = new Pool(endpoints);
+    this.#steering = new Steering(this.#pool, {
+      isEnabled: options.steering ?? true,
+      maxAttempts: this.attempts,
+      sendProbe: async (endpoint, limit) => {
+        const call = new Call({ method: "GET", path: "/readyz", headers: { prefer: "allow-full" }, options: {} });
+        return (await this.#exchange(endpoint, call, { limit })).status;
+      },
+    });
     this.#tokens = new Tokens(options.token);
     this.#discovery = options.discovery ?? !(inBrowser || options.fetch || this.#pool.isSecure);
   }
@@ -168,16 +208,19 @@ export class HttpTransport implements Transport {
   /** Sends a request until it succeeds, fails permanently, has no attempts left, or is aborted. */
   async send(request: Request): Promise<Reply> {
     if (request.write) checkWriteOptions(request);
-    const call = new Call(request);
-    const { signal } = request.options;
+    this.#steering.noteRequest();
+    return this.#makeAttempts(new Call(request), request.options.signal);
+  }
+
+  async #makeAttempts(call: Call, signal?: AbortSignal): Promise<Reply> {
     while (!signal?.aborted) {
       call.attempts++;
       try {
-        return await this.#attempt(call);
+        return await this.#attempt(call, signal);
       } catch (error) {
         if (!(error instanceof StarlingError)) throw error;
-        call.recordFailure(error);
-        call.noteRefusedId(error, this.clock);
+        // If later attempts have overtaken this one, their loop may have recorded the error.
+        if (error.attempts === 0) call.noteRefusedId(call.recordFailure(error), this.clock);
         if (signal?.aborted) break;
         if (!(error.retryable || call.dropRefusedId(error)) || call.attempts >= this.attempts) throw error;
         this.onRetry(error);
@@ -187,42 +230,61 @@ export class HttpTransport implements Transport {
     throw call.recordFailure(new StarlingError("aborted", "the request was aborted", { cause: signal?.reason }));
   }
 
-  async #attempt(call: Call): Promise<Reply> {
-    const { write, allowMissing, options } = call.request;
-    let token = await this.#tokens.get(options.signal);
-    const endpoint = await this.#chooseEndpoint(call, token);
-    await sleep(endpoint.busyUntil - performance.now(), options.signal);
-    if (write && call.sent === 0 && !options.writeId) await this.#calibrateClock(endpoint, options.signal);
-    if (isFragilePath(call.request.path)) await this.#checkPaths(endpoint, options.signal);
+  async #attempt(call: Call, signal?: AbortSignal): Promise<Reply> {
+    const { write, options } = call.request;
+    this.#steering.probeSilent();
+    const token = await this.#tokens.get(signal);
+    const endpoint = await this.#chooseEndpoint(call, token, signal);
+    await sleep(Math.max(endpoint.busyUntil, call.notBefore.get(endpoint) ?? 0) - performance.now(), signal);
+    if (write && call.sent === 0 && !options.writeId) await this.#calibrateClock(endpoint, call, signal);
+    if (isFragilePath(call.request.path)) await this.#checkPaths(endpoint, call, signal);
     if (write === "header") call.writeId ??= this.clock.createWriteId();
+    const limit = (options.timeout ?? DEFAULT_TIMEOUT) + GRACE;
+    const send = (signal?: AbortSignal, monitor?: Monitor) => this.#sendAuthorized(endpoint, call, { token, limit, signal, monitor });
+    return this.#steering.race(endpoint, call, signal, send, (signal, isHedge) => {
+      const error = call.recordOvertaken(endpoint);
+      if (!isHedge) this.onRetry(error);
+      return this.#makeAttempts(call, signal);
+    });
+  }
+
+  /** Sends an attempt, and repeats it if the endpoint asks for the token or for a new one. It throws if the response is an error. */
+  async #sendAuthorized(endpoint: Endpoint, call: Call, exchange: Exchange): Promise<Reply> {
+    let { token = "" } = exchange;
     for (;;) {
-      call.token = token;
       const sentToken = endpoint.getsToken;
-      const reply = await this.#exchange(endpoint, call, token, (options.timeout ?? DEFAULT_TIMEOUT) + GRACE);
+      const reply = await this.#exchange(endpoint, call, { ...exchange, token });
       const error = findError(reply);
       if (error?.code === "not_ready") endpoint.markFailed();
       else endpoint.markResponded();
-      if (!error || (allowMissing && error.code === "not_found")) return reply;
-      endpoint.busyUntil = performance.now() + Math.min(MAX_RETRY_AFTER, 1000 * Number(reply.headers.get("retry-after")) || 0);
+      if (!error || (call.request.allowMissing && error.code === "not_found")) {
+        call.token = token;
+        return reply;
+      }
+      const notBefore = performance.now() + Math.min(MAX_RETRY_AFTER, 1000 * Number(reply.headers.get("retry-after")) || 0);
+      call.notBefore.set(endpoint, notBefore);
+      // Other errors concern one key or one token, so other requests need not wait.
+      if (error.code === "overloaded" || error.code === "not_ready") endpoint.busyUntil = notBefore;
 
       // Each of these remedies applies once, and does not count as an attempt.
       if (reply.status === 401 && token && !sentToken && endpoint.node === undefined) {
         endpoint.getsToken = true;
-      } else if (reply.status === 401 && !call.hasRenewedToken && this.#tokens.discard(token)) {
-        call.hasRenewedToken = true;
-        token = await this.#tokens.get(options.signal);
+      } else if (reply.status === 401 && token !== call.renewedToken && this.#tokens.discard(token)) {
+        token = call.renewedToken = await this.#tokens.get(exchange.signal);
       } else {
         // The token may be another user's, or text that a proxy refuses in a header.
         if ([401, 403, 431].includes(reply.status) || (reply.status === 400 && error.code === "bad_response")) this.#tokens.discard(token);
         throw error;
       }
-      call.sent--;
+      call.noteUnsent();
     }
   }
 
   /** Learns the cluster's time before a write, because its ID cannot be replaced once an attempt has got no response. */
-  async #calibrateClock(endpoint: Endpoint, signal?: AbortSignal): Promise<void> {
-    if (this.clock.needsSample(endpoint.url)) await this.#sendPublic(endpoint, "/livez", signal);
+  async #calibrateClock(endpoint: Endpoint, call: Call, signal?: AbortSignal): Promise<void> {
+    if (this.clock.needsSample(endpoint.url)) {
+      await this.#steering.prepare(endpoint, call, signal, (signal) => this.#sendPublic(endpoint, "/livez", signal));
+    }
     const other = this.#pool.findOtherHealthy(endpoint);
     // The write needs only one endpoint.
     if (other && this.clock.needsSample(other.url)) await this.#sendPublic(other, "/livez", signal, SECOND_SAMPLE_TIMEOUT).catch(() => {});
@@ -231,7 +293,7 @@ export class HttpTransport implements Transport {
   /** Sends an auxiliary request that needs no token. Like any response, its response calibrates the clock. */
   async #sendPublic(endpoint: Endpoint, path: string, signal?: AbortSignal, limit = DEFAULT_TIMEOUT + GRACE): Promise<Reply> {
     try {
-      return await this.#exchange(endpoint, new Call({ method: "GET", path, options: { signal } }), "", limit);
+      return await this.#exchange(endpoint, new Call({ method: "GET", path, options: {} }), { limit, signal });
     } catch (error) {
       if (error instanceof StarlingError) error.outcome = "not_applied";
       throw error;
@@ -239,10 +301,10 @@ export class HttpTransport implements Transport {
   }
 
   /** Throws unless paths reach the node unchanged. */
-  async #checkPaths(endpoint: Endpoint, signal?: AbortSignal): Promise<void> {
+  async #checkPaths(endpoint: Endpoint, call: Call, signal?: AbortSignal): Promise<void> {
     if (performance.now() < endpoint.keepsPathsUntil) return;
     for (const path of PATH_PROBES) {
-      const error = findError(await this.#sendPublic(endpoint, path, signal));
+      const error = findError(await this.#steering.prepare(endpoint, call, signal, (signal) => this.#sendPublic(endpoint, path, signal)));
       if (error?.retryable) throw error;
       if (error?.code !== "no_route") {
         throw badRequest(`a proxy at ${endpoint.url} may change this key's name: make it forward paths unchanged, or use a batch`);
@@ -251,28 +313,29 @@ export class HttpTransport implements Transport {
     endpoint.keepsPathsUntil = performance.now() + PATH_CHECK_INTERVAL;
   }
 
-  async #chooseEndpoint(call: Call, token: string): Promise<Endpoint> {
-    const { signal } = call.request.options;
+  async #chooseEndpoint(call: Call, token: string, signal?: AbortSignal): Promise<Endpoint> {
     const discover = this.#discovery && !isDerived(token);
-    for (const spare of discover ? this.#pool.listSpares() : []) {
-      if (!(await this.#probe(spare, token, signal))) return spare;
+    for (const spare of discover ? this.#pool.listSpares(call.tried) : []) {
+      call.tried.push(spare);
+      if (!(await this.#fetchRoster(spare, call, token, signal))) return spare;
     }
     const endpoint = this.#pool.pick(call.tried);
     call.tried.push(endpoint);
     // This request tests whether the endpoint has recovered. Keep the others away from it meanwhile.
     if (endpoint.failures > 0) endpoint.startPenalty();
-    const error = discover && (await this.#probe(endpoint, token, signal));
+    const error = discover && (await this.#fetchRoster(endpoint, call, token, signal));
     if (error) throw error;
     return endpoint;
   }
 
   /** Fetches the member list from an endpoint if that is due. It returns an error if the endpoint must not be used. */
-  async #probe(endpoint: Endpoint, token: string, signal?: AbortSignal): Promise<StarlingError | undefined> {
-    if (!this.#pool.claimProbe(endpoint)) return;
-    const call = new Call({ method: "GET", path: "/cluster", headers: { prefer: "return=minimal" }, options: { signal } });
+  async #fetchRoster(endpoint: Endpoint, call: Call, token: string, signal?: AbortSignal): Promise<StarlingError | undefined> {
+    if (!this.#pool.claimRoster(endpoint)) return;
+    const lookup = new Call({ method: "GET", path: "/cluster", headers: { prefer: "return=minimal" }, options: {} });
+    const send = (signal?: AbortSignal) => this.#exchange(endpoint, lookup, { token, limit: ROSTER_TIMEOUT, signal });
     let roster: Roster = {};
     try {
-      const reply = await this.#exchange(endpoint, call, token, PROBE_TIMEOUT);
+      const reply = await this.#steering.prepare(endpoint, call, signal, send);
       // An expired token would otherwise keep the client from verifying any spare.
       if (reply.status === 401 && endpoint.getsToken && this.#tokens.discard(token)) this.#pool.expireRoster();
       roster = reply.json<Roster | null>() ?? {};
@@ -289,34 +352,40 @@ export class HttpTransport implements Transport {
   }
 
   /** Sends one HTTP request, and reads its response. The time limit starts again whenever a part of the response arrives. */
-  async #exchange(endpoint: Endpoint, call: Call, token: string, limit: number): Promise<Reply> {
-    const { method, path, query, json, stream, write, session, options: { n, r, w, sync, timeout, signal } } = call.request;
+  async #exchange(endpoint: Endpoint, call: Call, { token = "", limit, signal, monitor }: Exchange): Promise<Reply> {
+    const { method, path, query, stream, write, session, options: { n, r, w, sync, timeout } } = call.request;
     if (signal?.aborted) throw new StarlingError("aborted", "the request was aborted");
     const url = `${endpoint.url}/v1${path}${formatQuery({ n, r, ...(write && { w, sync }), timeout: formatDuration(timeout), ...query })}`;
     const headers = buildHeaders(call, endpoint.getsToken ? token : "");
-    const body = (json === undefined ? call.request.body : toBytes(JSON.stringify(json))) as Uint8Array<ArrayBuffer> | undefined;
+    const body = call.body as Uint8Array<ArrayBuffer> | undefined;
     const deadline = new Deadline(limit, signal);
     const began = performance.now();
     let reply: Reply | undefined;
     try {
       call.sent++;
+      monitor?.noteSent();
       const pending = this.#fetch(url, { method, headers, body, signal: deadline.signal, redirect: "manual", cache: "no-store" });
       const size = body?.length ?? 0;
       const response = await (size > LARGE_BODY ? this.#awaitUpload(pending, { endpoint, call, size, deadline, limit }) : pending);
+      monitor?.noteStatus(response.status, performance.now() - began);
       this.clock.observe(endpoint.url, response.headers.get("date"), performance.now() - began);
       // Concurrent requests may finish in any order, so the largest token counts.
       const received = response.headers.get(SESSION) ?? "";
       if (session && received > session.token) session.token = received;
       reply = new Reply(response.status, response.headers, endpoint, call);
       if (stream && response.ok && response.body) reply.stream = { reader: response.body.getReader(), deadline };
-      else reply.body = await readBody(response, () => deadline.restart(limit));
+      else reply.body = await readBody(response, (size) => {
+        deadline.restart(limit);
+        monitor?.noteProgress(size);
+      });
       return reply;
     } catch (cause) {
       const error = cause instanceof StarlingError && cause.status === 413 ? cause : convertNetworkError(endpoint.url, cause);
       if (!signal?.aborted && error.code === "unreachable") endpoint.markFailed();
-      if (error.outcome === "not_applied") call.sent--;
+      if (error.outcome === "not_applied") call.noteUnsent();
       throw error;
     } finally {
+      monitor?.noteFinished();
       if (!reply?.stream) deadline.close();
     }
   }
@@ -347,6 +416,14 @@ export class HttpTransport implements Transport {
   }
 }
 
+/** The settings of one HTTP request. `limit` is its time limit. */
+interface Exchange {
+  limit: number;
+  token?: string;
+  signal?: AbortSignal;
+  monitor?: Monitor;
+}
+
 /** An attempt with a large body. `limit` is the time that it would get with a small one. */
 interface Upload {
   endpoint: Endpoint;
@@ -356,17 +433,21 @@ interface Upload {
   limit: number;
 }
 
-async function readBody(response: Response, onProgress: () => void): Promise<Uint8Array<ArrayBuffer>> {
-  onProgress();
+/** Reads a response's body. `onProgress` receives its size, as far as that is known. */
+async function readBody(response: Response, onProgress: (size: number) => void): Promise<Uint8Array<ArrayBuffer>> {
+  const announced = Number(response.headers.get("content-length")) || 0;
+  onProgress(announced);
   // Some replacements for fetch have no web streams.
   const reader = response.body?.getReader?.();
   if (!reader) return new Uint8Array(await response.arrayBuffer());
   const chunks: Uint8Array[] = [];
+  let size = 0;
   for (let part = await reader.read(); !part.done; part = await reader.read()) {
     chunks.push(part.value);
-    onProgress();
+    size += part.value.length;
+    onProgress(Math.max(announced, size));
   }
-  const body = new Uint8Array(chunks.reduce((size, chunk) => size + chunk.length, 0));
+  const body = new Uint8Array(size);
   let offset = 0;
   for (const chunk of chunks) {
     body.set(chunk, offset);

@@ -14,7 +14,7 @@ export { EditError, type EditOptions, type LocalEntry, type Replica, type Status
 export type { Problem } from "./row.js";
 export type { Conflict, Merge } from "./values.js";
 
-export interface ReplicaOptions extends Pick<ClientOptions, "token" | "fetch" | "now"> {
+export interface ReplicaOptions extends Pick<ClientOptions, "token" | "fetch" | "now" | "steering"> {
   /** The URLs of the nodes, or of a reverse proxy. */
   url: string | string[];
   /** The bucket, which must keep siblings, as buckets do by default. */
@@ -30,10 +30,10 @@ export interface ReplicaOptions extends Pick<ClientOptions, "token" | "fetch" | 
 
 /** Opens the local replica, without waiting for the network, and synchronizes it in the background until it is closed. */
 export async function openReplica(options: ReplicaOptions): Promise<Replica> {
-  const { url, bucket, prefix = "", token, fetch, now, merge, store = indexedDBStore(), onError = console.error } = options;
+  const { url, bucket, prefix = "", token, fetch, now, steering, merge, store = indexedDBStore(), onError = console.error } = options;
   if (globalThis.isSecureContext === false) throw new Error("offline sync needs a secure page: serve it over HTTPS or from localhost");
   if (!bucket) throw new TypeError("missing bucket: set the option bucket");
   // The client makes few attempts, because events wait for each request. The synchronizer retries without a limit.
-  const remote = createRemote(new Client(url, { token, fetch, now, attempts: 2 }), bucket, prefix);
+  const remote = createRemote(new Client(url, { token, fetch, now, steering, attempts: 2 }), bucket, prefix);
   return Replica.open({ store: await store(`${bucket}/${prefix}`), remote, timer: startTimer, merge, onError });
 }
