@@ -85,12 +85,24 @@ export class Monitor {
   }
 }
 
+/** The properties of a request that decide which rules apply to it. */
+export interface Traits {
+  isRead?: boolean;
+  /** The request is a batch or a listing. */
+  isBulk?: boolean;
+  /** The request's body exceeds LARGE_BODY. */
+  isLarge?: boolean;
+  /** The write is slow on a healthy node too, and its retry would not count the items already removed. It waits until a probe fails. */
+  isLong?: boolean;
+  /** The request avoids silent nodes, but is neither measured nor repeated early. */
+  isExempt?: boolean;
+}
+
 /** What steering needs to know about a request and its attempts so far. */
 export interface History {
   readonly tried: readonly Endpoint[];
   readonly attempts: number;
-  /** An exempt request avoids silent nodes, but is neither measured nor repeated early. */
-  readonly traits: { isRead: boolean; isBulk: boolean; isLarge: boolean; isExempt: boolean };
+  readonly traits: Traits;
 }
 
 export interface SteeringOptions {
@@ -145,7 +157,8 @@ export class Steering {
     send: (signal?: AbortSignal, monitor?: Monitor) => Promise<T>, retry: (signal: AbortSignal, isHedge: boolean) => Promise<T>,
   ): Promise<T> {
     if (!this.options.isEnabled) return send(signal);
-    const { isRead, isBulk, isLarge, isExempt } = history.traits;
+    const { traits } = history;
+    const { isRead, isBulk, isLarge, isExempt } = traits;
     if (isExempt) return send(signal, new Monitor(endpoint));
     const latency = (isRead ? this.#reads : this.#writes)[isBulk || isLarge ? "bulk" : "single"];
     const monitor = new Monitor(endpoint, latency);
@@ -155,7 +168,7 @@ export class Steering {
     const first = send(scope.signal, monitor);
     let isOvertaken = false;
     try {
-      isOvertaken = await this.#awaitSilence(first, history, () => this.#claimRetry(monitor, latency, history, isRead));
+      isOvertaken = await this.#awaitSilence(first, history, () => this.#claimRetry(monitor, latency, history, traits));
       if (!isOvertaken) return await first;
       const rest = retry(scope.signal, monitor.quietTime < latency.retryDelay);
       return await Promise.race([
@@ -182,19 +195,20 @@ export class Steering {
     const scope = new Scope(signal);
     monitor.noteSent();
     const pending = send(scope.signal);
-    if (await this.#awaitSilence(pending, history, () => this.#claimRetry(monitor, latency, history, false))) {
+    if (await this.#awaitSilence(pending, history, () => this.#claimRetry(monitor, latency, history, {}))) {
       scope.abort(new Error("no response yet, and another node is available"));
     }
     return pending.finally(() => scope.close());
   }
 
   /** Returns how long to wait before the next check, or 0 if the request should go to another node now. It charges for a hedge. */
-  #claimRetry({ quietTime, isDownloading }: Monitor, { lateDelay, retryDelay }: Latency, history: History, isRead: boolean): number {
+  #claimRetry(monitor: Monitor, { lateDelay, retryDelay }: Latency, history: History, { isRead, isLong }: Traits): number {
+    const { endpoint, quietTime, isDownloading } = monitor;
     const mayHedge = isRead && history.attempts === 1 && !isDownloading && this.#credit >= HEDGE_COST;
     const remaining = (mayHedge ? lateDelay : retryDelay) - quietTime;
     if (remaining > 0) return remaining;
     this.probeSilent();
-    if (!this.pool.hasAlternative(history.tried)) return RECHECK_INTERVAL;
+    if ((isLong && endpoint.failures === 0) || !this.pool.hasAlternative(history.tried)) return RECHECK_INTERVAL;
     if (quietTime < retryDelay) this.#credit -= HEDGE_COST;
     return 0;
   }

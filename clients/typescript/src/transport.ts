@@ -3,7 +3,7 @@ import { badRequest, convertNetworkError, parseError, readErrorBody, StarlingErr
 import { checkConditions, type ClientOptions, type Conditions, type WriteOptions } from "./options.js";
 import { type Endpoint, Pool, type Roster } from "./pool.js";
 import { detectSizeLimit, isFragilePath, PATH_PROBES } from "./proxies.js";
-import { type History, LARGE_BODY, type Monitor, Steering } from "./steering.js";
+import { type History, LARGE_BODY, type Monitor, Steering, type Traits } from "./steering.js";
 import { backoffDelay, Clock, Deadline, sleep } from "./time.js";
 import { isDerived, Tokens } from "./tokens.js";
 import { CONTEXT } from "./values.js";
@@ -133,11 +133,17 @@ class Call implements History {
     return (this.#body ??= json === undefined ? body : toBytes(JSON.stringify(json)));
   }
 
-  get traits(): History["traits"] {
-    const { method, write, isBulk = false, stream = false } = this.request;
+  get traits(): Traits {
+    const { method, write, isBulk, stream, options: { timeout = 0 } } = this.request;
     const isRead = !write && (method === "GET" || method === "POST");
-    // A watch waits on purpose, and a change of properties has no write ID that would make an early retry safe.
-    return { isRead, isBulk, isLarge: (this.body?.length ?? 0) > LARGE_BODY, isExempt: stream || !(isRead || write) };
+    return {
+      isRead,
+      isBulk,
+      isLarge: (this.body?.length ?? 0) > LARGE_BODY,
+      isLong: !isRead && timeout >= LONG_TIMEOUT,
+      // A watch waits on purpose, and a change of properties has no write ID that would make an early retry safe.
+      isExempt: stream || !(isRead || write),
+    };
   }
 
   /** Frees the number of an attempt that no node has accepted, unless a concurrent attempt may have taken the next one. */

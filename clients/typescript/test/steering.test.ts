@@ -277,6 +277,19 @@ test("some requests wait for a slow node", async (t) => {
   }
 });
 
+test("the deletion of a collection leaves its node only after a failed probe", async (t) => {
+  const c = startCluster(t);
+  await c.warmUp();
+  const remove: Handler = () => Response.json({ removed: 1 });
+  c.nodes.a = (request) => (isData(request) ? delay(30_000, remove) : serve)(request);
+  c.nodes.b = remove;
+  assert.deepEqual([await c.measure(c.bucket.set("k").delete()), c.takeNodes()], [30_000, "a"]);
+  c.nodes.b = hang;
+  c.nodes.a = remove;
+  assert.ok(await c.measure(c.bucket.set("k").delete()) < 3000);
+  assert.equal(c.takeNodes(), "ba");
+});
+
 test("the requests that prepare an attempt leave a silent node, and do not count as sent", async (t) => {
   for (const [path, discovery] of [["/livez", false], ["/cluster", true]] as const) {
     await t.test(path, async (t) => {
