@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/core"
 )
 
@@ -151,6 +152,38 @@ func TestReplyOutlivesItsSendersDisk(t *testing.T) {
 		d.runUntil("the read has ended", func() bool { return readEnded })
 		if w.wait(time.Second); isStored() {
 			t.Error("the deleted value has returned")
+		}
+	})
+}
+
+// Two of three members lose their disks, and register with each other while the third is down. Only that one knows that a key's
+// tombstone was garbage-collected. Once it has returned, an old backup must not bring the key back through them.
+func TestEmptyMajorityLearnsReapNumbers(t *testing.T) {
+	const short = 100 * time.Millisecond
+	repairs := core.RepairOptions{ReapEvery: short, Reap: reap.Rules{After: short, IDMemory: short}, Patience: time.Second}
+	directScene(t, 3, repairs, func(t *testing.T, w *world, d director) {
+		t.Helper()
+		key, survivor, emptied := w.key(0), w.machines[0], w.machines[1:]
+		d.overwriteKey(survivor, key, "deleted")
+		saved, err := survivor.process.Replica().Record(key)
+		if saved.Mine = (kv.Mine{}); err != nil {
+			t.Fatal(err)
+		}
+		d.overwriteKey(survivor, key, "")
+		d.runUntil("the tombstone is garbage-collected", func() bool {
+			return !slices.ContainsFunc(w.machines, func(m *machine) bool { return m.holdsKey(key) })
+		})
+		restart := w.injectCrash(plan.Fault{Kind: plan.Kill}, survivor)
+		restartFirst := w.injectCrash(plan.Fault{Kind: plan.Wipe}, emptied[0])
+		d.loseDisk(emptied[1], plan.Wipe)
+		restartFirst()
+		d.runUntil("the empty members have started", func() bool { return emptied[0].process.IsAdmitted() && emptied[1].process.IsAdmitted() })
+		restart()
+		w.wait(5 * time.Second)
+		for _, m := range emptied {
+			if w.restoreRecord(m, admin.BackupRecord{Key: key, Record: saved}).Status == admin.RestoreMerged {
+				t.Errorf("a restore at %s has undone the delete", m.name)
+			}
 		}
 	})
 }

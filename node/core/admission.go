@@ -48,6 +48,7 @@ type admission struct {
 
 	mu          sync.Mutex
 	reapNumbers map[uint16]uint64 // latest tombstone garbage collection round that any member has reported, by partition
+	reported    sync.Map          // holds the IDs of the members that have reported those rounds to this process
 }
 
 var _ replica.SyncTracker = (*admission)(nil)
@@ -92,8 +93,13 @@ func (a *admission) announceStart(ctx context.Context, to kv.NodeID, announcemen
 		a.core.sessions.NoteInformed(to)
 	}
 	err = a.core.handleRejection(call, to, err)
-	if err != nil || !known.Stored || a.open.Load() {
+	if err != nil || !known.Stored {
 		return known, err
+	}
+	if a.open.Load() {
+		// The announcement must count even if this fails, or the node could not register again. The next one tries once more.
+		_ = a.runSteps(ctx, to, a.learnLateReapNumbers)
+		return known, nil
 	}
 	return known, a.runSteps(ctx, to, a.syncLayouts, a.syncTables, a.core.clockSync.readPeerClocks, a.fetchReapNumbers)
 }
@@ -144,7 +150,28 @@ func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) erro
 		a.reapNumbers[n.Partition] = max(a.reapNumbers[n.Partition], n.Number)
 	}
 	a.mu.Unlock()
+	a.reported.Store(member, true)
 	return nil
+}
+
+// learnLateReapNumbers adopts the numbers of a member that was down when this node was admitted. The members that were up may have lost
+// their disks like this node, and a restore would then take deleted data for new.
+func (a *admission) learnLateReapNumbers(ctx context.Context, member kv.NodeID) error {
+	if _, hasReported := a.reported.Load(member); hasReported {
+		return nil
+	}
+	list, err := a.core.client.ReapNumbers(ctx, member)
+	if err != nil {
+		return err
+	}
+	numbers := make(map[uint16]uint64, len(list))
+	for _, n := range list {
+		numbers[n.Partition] = n.Number
+	}
+	if err = a.core.replica.LearnReapNumbers(ctx, numbers, nil); err == nil {
+		a.reported.Store(member, true)
+	}
+	return err
 }
 
 // needsReapNumbers reports whether this node is joining the cluster and must still ask the members how many

@@ -113,6 +113,13 @@ func pledgeBugs() []plantedBug {
 			new:  "if true {",
 		},
 		{
+			name: "a member that was down is not asked for its numbers", breaks: "a restore does not undo a delete after two disks were lost",
+			pkg: "./chaos/sim", test: "TestEmptyMajorityLearnsReapNumbers",
+			file: "node/core/admission.go",
+			old:  "a.reported.Load(member); hasReported {",
+			new:  "a.reported.Load(member); hasReported || true {",
+		},
+		{
 			name: "participants do not compare their pledges", breaks: asksHolders,
 			pkg: "./internal/reap", test: "TestPledgeExcusesOnlyItsBucket",
 			file: "internal/reap/roster.go",
