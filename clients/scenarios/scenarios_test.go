@@ -47,7 +47,8 @@ func TestClients(t *testing.T) {
 	cluster.MustCLI(nodes[0].Listen, "access", "close", "--secret-file="+filepath.Join(cluster.Dir, "secret"))
 
 	tlsFolder := writeCertificate(t)
-	shipped := strings.ReplaceAll(readFile(t, "../../deploy/nginx.conf"), "/etc/nginx/tls", tlsFolder)
+	// On a busy machine, a late probe would make nginx refuse requests. TestNginxLeavesPausedNode keeps the shipped timeout.
+	shipped := strings.NewReplacer("/etc/nginx/tls", tlsFolder, "750ms", "1m").Replace(readFile(t, "../../deploy/nginx.conf"))
 	t.Setenv("SSL_CERT_FILE", tlsFolder+"/cert.pem")
 	t.Setenv("NODE_EXTRA_CA_CERTS", tlsFolder+"/cert.pem")
 	careless := "http://" + startNginx(t, carelessNginx, nodes[1].Listen)

@@ -1,0 +1,146 @@
+//go:build clients
+
+package scenarios
+
+import (
+	"bufio"
+	"crypto/tls"
+	"crypto/x509"
+	"io"
+	"net/http"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
+)
+
+// TestNginxLeavesPausedNode follows the manual's steps, and uses a client that knows only one proxy and never retries.
+func TestNginxLeavesPausedNode(t *testing.T) {
+	cluster := clustertest.New(t, 3, 3)
+	nodes := cluster.StartFounders("--partitions=16", "--durability=async", "--allowed-hosts=db.example.com", "--timeout=1m")
+	local := nodes[0]
+	proxy := startFailoverProxy(t, cluster, nodes)
+
+	// This poll outlasts the probe's timeout, as any slow request may.
+	proxy.expect(t, "GET /v1/watch/quiet?from=now&wait=2s", "", http.StatusOK)
+
+	pauseNode(t, local)
+	// These writes have no ID, so each would count twice if it also reached the paused node.
+	for range 3 {
+		proxy.expect(t, "POST /v1/counter/b/visits", `{"add": 1}`, http.StatusOK)
+	}
+	proxy.expect(t, "PUT /v1/kv/b/a%2F..%2Fb", "once", http.StatusNoContent)
+	large := strings.Repeat("large", 500_000)
+	proxy.expect(t, "PUT /v1/kv/b/large", large, http.StatusNoContent)
+	if proxy.expect(t, "GET /v1/kv/b/large", "", http.StatusOK) != large {
+		t.Error("the large value has changed")
+	}
+	proxy.expect(t, "GET /v1/watch/quiet?from=now&wait=2s", "", http.StatusOK)
+	proxy.awaitEvent(t, "/v1/watch/b?prefix=visits", `"visits"`)
+
+	local.Signal(syscall.SIGCONT)
+	clustertest.Await(t, "nginx returns to its own node", func() bool { return proxy.findServingNode(t) == local.Name })
+	if got := proxy.expect(t, "GET /v1/kv/b/visits?r=all", "", http.StatusOK); got != "3" {
+		t.Errorf("the counter is %s after 3 increments", got)
+	}
+	proxy.expect(t, "GET /v1/kv/b/a%2F..%2Fb?r=all", "", http.StatusOK) // siblings would give 300
+
+	local.Kill()
+	proxy.expect(t, "DELETE /v1/kv/b/large?overwrite=true", "", http.StatusNoContent)
+	proxy.expect(t, "GET /v1/ok-to-stop", "", http.StatusBadGateway)
+}
+
+// pauseNode returns when the signal has taken effect. A request that reached the node before then would wait for it.
+func pauseNode(t *testing.T, node *clustertest.Node) {
+	t.Helper()
+	node.Signal(syscall.SIGSTOP)
+	direct := http.Client{Timeout: time.Second}
+	clustertest.Await(t, "the node is silent", func() bool {
+		response, err := direct.Get(node.URL + "/livez")
+		return err != nil || response.Body.Close() != nil
+	})
+}
+
+// plainClient sends each request once, to one proxy.
+type plainClient struct {
+	http *http.Client
+	base string
+}
+
+// startFailoverProxy runs deploy/nginx.conf for the first of three nodes.
+func startFailoverProxy(t *testing.T, cluster *clustertest.Cluster, nodes []*clustertest.Node) plainClient {
+	t.Helper()
+	folder := writeCertificate(t)
+	ca, err := cluster.Run(clustertest.Binary, "ca", "--secret-file="+filepath.Join(cluster.Dir, "secret"))
+	if err != nil {
+		t.Fatalf("%v\n%s", err, ca)
+	}
+	writeFile(t, folder+"/ca.pem", ca)
+	config := strings.NewReplacer(
+		"192.0.2.2:8701 down", nodes[1].Listen, "192.0.2.3:8701 down", nodes[2].Listen,
+		"trusted_certificate /etc/nginx/tls/cert.pem", "trusted_certificate "+folder+"/ca.pem", "/etc/nginx/tls", folder,
+	).Replace(readFile(t, "../../deploy/nginx.conf"))
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM([]byte(readFile(t, folder+"/cert.pem")))
+	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}, ForceAttemptHTTP2: true}
+	address := startNginx(t, config, nodes[0].Listen)
+	t.Cleanup(transport.CloseIdleConnections)
+	return plainClient{http: &http.Client{Transport: transport, Timeout: clustertest.Timeout}, base: "https://" + address + "/db"}
+}
+
+// open sends a request such as "GET /path". The caller closes the response's body.
+func (c plainClient) open(t *testing.T, line, body, accept string) *http.Response {
+	t.Helper()
+	method, target, _ := strings.Cut(line, " ")
+	request, err := http.NewRequestWithContext(t.Context(), method, c.base+target, strings.NewReader(body))
+	if err != nil {
+		t.Fatal(err)
+	}
+	request.Header.Set("Accept", accept)
+	response, err := c.http.Do(request)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return response
+}
+
+// expect returns the body of a response that must have the given status.
+func (c plainClient) expect(t *testing.T, line, body string, status int) string {
+	t.Helper()
+	response := c.open(t, line, body, "*/*")
+	defer func() { _ = response.Body.Close() }()
+	text, err := io.ReadAll(response.Body)
+	if err != nil || response.StatusCode != status {
+		t.Fatalf("%s: status %d, want %d: %v: %.500s", line, response.StatusCode, status, err, text)
+	}
+	return string(text)
+}
+
+// findServingNode traces a read, and returns the name of the node that has received it.
+func (c plainClient) findServingNode(t *testing.T) string {
+	t.Helper()
+	response := c.open(t, "GET /v1/kv/b/visits?trace=true", "", "*/*")
+	defer func() { _ = response.Body.Close() }()
+	var trace struct{ Node string }
+	if err := decodeJSON(c.expect(t, "GET /v1/traces/"+response.Header.Get("X-Starling-Trace"), "", http.StatusOK), &trace); err != nil {
+		t.Fatal(err)
+	}
+	return trace.Node
+}
+
+// awaitEvent reads an event stream until a line contains the text.
+func (c plainClient) awaitEvent(t *testing.T, target, text string) {
+	t.Helper()
+	response := c.open(t, "GET "+target, "", "text/event-stream")
+	defer func() { _ = response.Body.Close() }()
+	lines := bufio.NewScanner(response.Body)
+	for lines.Scan() {
+		if strings.Contains(lines.Text(), text) {
+			return
+		}
+	}
+	t.Fatalf("the stream has ended without %s: status %d: %v", text, response.StatusCode, lines.Err())
+}
