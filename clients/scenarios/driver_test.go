@@ -45,7 +45,8 @@ type step struct {
 
 	Endpoints, Items []string
 	Discovery, Home  bool
-	Skew             int64
+	Steering         *bool
+	Skew, Deadline   int64
 	Attempts         int
 	Amount, TTL      int64
 	MaxValue         uint32 `json:"max_value"`
@@ -80,8 +81,15 @@ func (d *goDriver) run(ctx context.Context, op, arguments string) (string, error
 	if err := decodeJSON(arguments, s); err != nil {
 		return "", err
 	}
+	if s.Deadline > 0 {
+		var cancel func()
+		ctx, cancel = context.WithTimeout(ctx, time.Duration(s.Deadline)*time.Second)
+		defer cancel()
+	}
 	result, err := d.perform(ctx, s, client.Key{Bucket: s.Bucket, Name: toBinary(s.Key)})
-	if err != nil {
+	if s.Deadline > 0 && errors.Is(err, context.DeadlineExceeded) {
+		result = object{"error": "canceled"}
+	} else if err != nil {
 		result = describeError(err)
 	}
 	text, err := json.Marshal(result)
@@ -139,6 +147,7 @@ func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object
 
 func (d *goDriver) connect(s *step) (err error) {
 	config := client.Config{Attempts: s.Attempts, Token: s.Token, Discovery: client.DiscoveryOff}
+	config.DisableSteering = s.Steering != nil && !*s.Steering
 	config.Now = func() time.Time { return time.Now().Add(time.Duration(d.skew.Load()) * time.Second) }
 	if strings.HasSuffix(d.bucket, "-nginx") { // like a browser, this transport uses HTTP/2 and accepts compression
 		config.Transport = &http.Transport{ForceAttemptHTTP2: true}

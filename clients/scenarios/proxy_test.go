@@ -15,14 +15,30 @@ import (
 	"time"
 )
 
-// refusals are the faults in which a proxy responds with the outcome not_applied, instead of forwarding the write.
-var refusals = map[string]struct {
-	status int
-	code   string
-}{
-	"refuse":   {http.StatusServiceUnavailable, "overloaded"},
-	"full":     {http.StatusInsufficientStorage, "disk_full"},
-	"conflict": {http.StatusPreconditionFailed, "precondition"},
+// A refusal is a response with the outcome not_applied.
+type refusal struct {
+	status     int
+	code       string
+	retryAfter string
+}
+
+// refusals are the faults in which a proxy responds itself, instead of forwarding the write.
+var refusals = map[string]refusal{
+	"refuse":    {status: http.StatusServiceUnavailable, code: "overloaded"},
+	"busy":      {status: http.StatusServiceUnavailable, code: "overloaded", retryAfter: "30"},
+	"starting":  {status: http.StatusServiceUnavailable, code: "not_ready", retryAfter: "30"},
+	"shortfall": {status: http.StatusServiceUnavailable, code: "quorum_unreached", retryAfter: "30"},
+	"full":      {status: http.StatusInsufficientStorage, code: "disk_full"},
+	"conflict":  {status: http.StatusPreconditionFailed, code: "precondition"},
+}
+
+func (r refusal) send(w http.ResponseWriter) {
+	w.Header().Set("Content-Type", "application/json")
+	if r.retryAfter != "" {
+		w.Header().Set("Retry-After", r.retryAfter)
+	}
+	w.WriteHeader(r.status)
+	_, _ = fmt.Fprintf(w, `{"code": %q, "message": "injected", "outcome": "not_applied"}`, r.code)
 }
 
 // proxies inject faults into the writes of one client. Besides the refusals, these faults exist:
@@ -39,13 +55,13 @@ type proxies struct {
 	once       sync.Once
 }
 
-// start returns the address of a new proxy for a node.
-func (p *proxies) start(t *testing.T, node string) string {
+// newHandler returns a proxy for a node.
+func (p *proxies) newHandler(t *testing.T, node string) http.Handler {
 	t.Helper()
 	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: node})
 	forward.Transport = &http.Transport{IdleConnTimeout: time.Minute}
 	forward.ErrorHandler = func(http.ResponseWriter, *http.Request, error) { panic(http.ErrAbortHandler) }
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch fault := p.takeFault(r); fault {
 		case "":
 			forward.ServeHTTP(w, r)
@@ -61,11 +77,15 @@ func (p *proxies) start(t *testing.T, node string) string {
 		case "gateway":
 			http.Error(w, "<h1>Bad Gateway</h1>", http.StatusBadGateway)
 		default:
-			w.Header().Set("Content-Type", "application/json")
-			w.WriteHeader(refusals[fault].status)
-			_, _ = fmt.Fprintf(w, `{"code": %q, "message": "injected", "outcome": "not_applied"}`, refusals[fault].code)
+			refusals[fault].send(w)
 		}
-	}))
+	})
+}
+
+// startProxy serves the handler until the test ends, and returns its address.
+func startProxy(t *testing.T, handler http.Handler) string {
+	t.Helper()
+	server := httptest.NewServer(handler)
 	t.Cleanup(server.Close)
 	return server.Listener.Addr().String()
 }
@@ -78,13 +98,13 @@ func startMisdatedProxy(t *testing.T, node string) string {
 		r.Header.Set("Date", time.Now().Add(-24*time.Hour).UTC().Format(http.TimeFormat))
 		return nil
 	}
-	server := httptest.NewServer(forward)
-	t.Cleanup(server.Close)
-	return server.Listener.Addr().String()
+	return startProxy(t, forward)
 }
 
+func isWrite(r *http.Request) bool { return r.Method != http.MethodGet && r.Method != http.MethodHead }
+
 func (p *proxies) takeFault(r *http.Request) string {
-	if r.Method == http.MethodGet || r.Method == http.MethodHead {
+	if !isWrite(r) {
 		return ""
 	}
 	select {

@@ -76,10 +76,11 @@ func TestClients(t *testing.T) {
 						"me": name, "parent": token, "admin": admin, "careless": careless, "large": strings.Repeat("large", 1000),
 						"misdated": startMisdatedProxy(t, nodes[1].Listen),
 					},
-					proxies: &proxies{faults: make(chan string, 8), discovered: make(chan struct{}), kill: func() { arrive(); kill() }},
+					proxies:   &proxies{faults: make(chan string, 8), discovered: make(chan struct{}), kill: func() { arrive(); kill() }},
+					survivors: [2]string{nodes[1].Listen, nodes[2].Listen},
 				}
 				for i, n := range nodes {
-					r.variables[n.Name], r.variables["proxy"+strconv.Itoa(i+1)] = n.Listen, r.proxies.start(t, n.Listen)
+					r.variables[n.Name], r.variables["proxy"+strconv.Itoa(i+1)] = n.Listen, startProxy(t, r.proxies.newHandler(t, n.Listen))
 				}
 				if strings.HasSuffix(name, "-nginx") {
 					r.insertNginx(t, shipped)
@@ -174,6 +175,8 @@ type runner struct {
 	driver    driver
 	proxies   *proxies
 	variables map[string]string
+	survivors [2]string // the addresses of nodes 2 and 3
+	pair      *proxyPair
 }
 
 // runSteps stops at the first failure, because later steps depend on earlier ones.
@@ -182,7 +185,7 @@ func (r *runner) runSteps(t *testing.T) {
 	for _, scenario := range strings.Split(strings.ReplaceAll(readFile(t, "scenarios.txt"), "\n ", " "), "\n== ")[1:] {
 		lines := strings.Split(strings.TrimSpace(scenario), "\n")
 		for _, step := range lines[1:] {
-			if err := r.repeatStep(os.Expand(step, func(name string) string { return r.variables[name] })); err != nil {
+			if err := r.repeatStep(t, os.Expand(step, func(name string) string { return r.variables[name] })); err != nil {
 				t.Fatalf("%s:\n%s\n%.2000v", lines[0], step, err)
 			}
 		}
@@ -190,24 +193,28 @@ func (r *runner) runSteps(t *testing.T) {
 }
 
 // repeatStep runs a step once, or as often as the number before it says.
-func (r *runner) repeatStep(step string) error {
+func (r *runner) repeatStep(t *testing.T, step string) error {
+	t.Helper()
 	first, rest, _ := strings.Cut(step, " ")
 	count, err := strconv.Atoi(first)
 	if err != nil {
-		return r.runStep(step)
+		return r.runStep(t, step)
 	}
 	for ; count > 0 && err == nil; count-- {
-		err = r.runStep(rest)
+		err = r.runStep(t, rest)
 	}
 	return err
 }
 
-func (r *runner) runStep(step string) error {
+func (r *runner) runStep(t *testing.T, step string) error {
+	t.Helper()
 	request, expected, hasResult := strings.Cut(step, " => ")
 	op, arguments, _ := strings.Cut(request, " ")
 	switch op {
 	case "faults":
 		return r.queueFaults(arguments)
+	case "pair":
+		return r.startPair(t, arguments)
 	case "awaitKill": // a client that is far ahead of the others times out, and fails over while the node is still alive
 		r.proxies.kill()
 		return nil
@@ -240,9 +247,22 @@ func (r *runner) queueFaults(arguments string) error {
 	return err
 }
 
+// perform returns the result of an operation of the proxies or of the client.
+func (r *runner) perform(op, arguments string) (string, error) {
+	switch op {
+	case "traffic":
+		return r.pair.describeTraffic()
+	case "release":
+		return r.pair.release()
+	case "awaitReturn":
+		return r.readUntilReturn(arguments)
+	}
+	return r.driver(op, arguments)
+}
+
 // callDriver performs an operation, and keeps the strings in its result as variables.
 func (r *runner) callDriver(op, arguments string) (result object, err error) {
-	line, err := r.driver(op, arguments)
+	line, err := r.perform(op, arguments)
 	if err != nil {
 		return nil, err
 	}

@@ -3,15 +3,24 @@
 import asyncio
 import json
 import re
+import signal
 import sys
 import time
 from collections.abc import Callable
 from datetime import datetime
-from typing import Any
+from typing import Any, NoReturn
 
 from starling_kv import AsyncClient, Check, Client, Delete, DerivedToken, Entry, Event, Get, Put, Sibling, StarlingError, Value, Written
 
 Step = dict[str, Any]
+
+
+class Interrupt(BaseException):
+    """Ends a synchronous call in the way of KeyboardInterrupt."""
+
+
+def raise_interrupt(*_: object) -> NoReturn:
+    raise Interrupt
 
 
 class Driver:
@@ -22,15 +31,29 @@ class Driver:
         self.client: Any = None
         self.store: Any = None  # The client, or its current session.
         self.events: Any = None
+        self.deadline: int | None = None  # The current step's limit in seconds.
 
     def finish(self, result: Any) -> Any:
-        return self.loop.run_until_complete(result) if self.is_async else result
+        return self.loop.run_until_complete(asyncio.wait_for(result, self.deadline)) if self.is_async else result
 
     def collect(self, items: Any) -> Any:
         async def collect_async() -> list[Any]:
             return [item async for item in items]
 
         return self.finish(collect_async()) if self.is_async else list(items)
+
+    def perform_until_deadline(self, op: str, step: Step) -> Step:
+        self.deadline = step.pop("deadline", None)
+        if self.deadline and not self.is_async:
+            signal.alarm(self.deadline)
+        try:
+            return describe(self.perform(op, step))
+        except StarlingError as error:
+            return describe(error)
+        except (Interrupt, TimeoutError):
+            return {"error": "canceled"}
+        finally:
+            signal.alarm(0)
 
     def perform(self, op: str, step: Step) -> Any:
         if op in ("connect", "jump"):
@@ -145,9 +168,6 @@ def describe(result: Any) -> Step:
 
 if __name__ == "__main__":
     driver = Driver(*sys.argv[1:])
+    signal.signal(signal.SIGALRM, raise_interrupt)
     for line in sys.stdin.buffer:
-        try:
-            outcome = driver.perform(*json.loads(line))
-        except StarlingError as error:
-            outcome = error
-        print(json.dumps(describe(outcome), default=describe), flush=True)
+        print(json.dumps(driver.perform_until_deadline(*json.loads(line)), default=describe), flush=True)

@@ -15,6 +15,7 @@ type Step = Record<"op" | "bucket" | "key" | "value" | "rival" | "item" | "prefi
   no_overrides?: boolean;
   home?: boolean;
   skew?: number;
+  deadline?: number;
   meta?: Record<string, string>;
   fields: Record<string, string>;
   scores: Record<string, number>;
@@ -134,5 +135,8 @@ function describeError(error: unknown): object {
 
 for await (const line of createInterface({ input: process.stdin })) {
   const [op, step] = JSON.parse(line);
-  console.log(JSON.stringify(await perform(op, step).catch(describeError)));
+  const signal = step.deadline ? AbortSignal.timeout(1000 * step.deadline) : undefined;
+  if (signal) step.options = { ...step.options, signal };
+  const result = await perform(op, step).catch((error) => signal?.aborted ? { error: "canceled" } : describeError(error));
+  console.log(JSON.stringify(result));
 }
