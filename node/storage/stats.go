@@ -106,6 +106,8 @@ type syncTimes struct {
 	mu   sync.Mutex
 	took [32]time.Duration
 	seen int
+
+	middle atomic.Int64 // the median, which writes read more often than syncs change it
 }
 
 func (s *syncTimes) add(d time.Duration) {
@@ -113,20 +115,14 @@ func (s *syncTimes) add(d time.Duration) {
 	defer s.mu.Unlock()
 	s.took[s.seen%len(s.took)] = d
 	s.seen++
+	sorted, n := s.took, min(s.seen, len(s.took))
+	slices.Sort(sorted[:n])
+	s.middle.Store(int64(sorted[n/2]))
 }
 
 // median returns the median of the recent durations, or 0 if there are none. The median ignores a single slow
 // sync, which says little about the disk.
-func (s *syncTimes) median() time.Duration {
-	s.mu.Lock()
-	took := slices.Clone(s.took[:min(s.seen, len(s.took))])
-	s.mu.Unlock()
-	if len(took) == 0 {
-		return 0
-	}
-	slices.Sort(took)
-	return took[len(took)/2]
-}
+func (s *syncTimes) median() time.Duration { return time.Duration(s.middle.Load()) }
 
 // stopwatch times an operation while it runs. One goroutine starts and stops it, and any may read it.
 type stopwatch struct {
