@@ -20,6 +20,8 @@ import (
 const (
 	// hiddenLatency is the most that a write may take if it avoids the slow node. Several of its messages may each take 40 ms.
 	hiddenLatency = 180 * time.Millisecond
+	// pingLatency is the most that finding a responsive replica may take: two hedges of 25 ms, and one slow message.
+	pingLatency = 90 * time.Millisecond
 	// shortStall ends before a write would give up on its coordinator.
 	shortStall = 350 * time.Millisecond
 )
@@ -29,6 +31,15 @@ func (s *overwriteScene) timePut(m *machine, p coordinator.Put) time.Duration {
 	s.t.Helper()
 	begun := s.sched.Now()
 	s.must(s.putThrough(m, p))
+	return s.sched.Now() - begun
+}
+
+// timeForward returns after how long m forwards a write. Unlike the write's latency, that excludes most random delays of the network.
+func (s *overwriteScene) timeForward(m *machine, p coordinator.Put) time.Duration {
+	begun, before := s.sched.Now(), m.process.Coordinator().Stats().Forwards
+	for s.beginPut(m, p); m.process.Coordinator().Stats().Forwards == before && s.sched.Now()-begun < time.Second; {
+		s.wait(time.Millisecond)
+	}
 	return s.sched.Now() - begun
 }
 
@@ -70,6 +81,33 @@ func TestWriteAvoidsPausedCoordinator(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestWritesAloneAvoidPausedNodes pauses one replica after another, under a load without reads. The forwarding node soon avoids all of
+// them, and spends its budget for hedges on probes.
+func TestWritesAloneAvoidPausedNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(plan.Plan{Seed: 1, Nodes: 6, Zones: 1, Keys: 1, Length: time.Second})
+		w.start()
+		defer w.stop()
+		s := &overwriteScene{renewalScene: &renewalScene{world: w, t: t, subject: w.key(0)}}
+		s.replicas = w.ownersOf(s.subject, 3)
+		forwarder := s.findForwarder()
+		write := func(period time.Duration) (slowest time.Duration) {
+			for end := s.sched.Now() + period; s.sched.Now() < end; s.wait(5 * time.Millisecond) {
+				slowest = max(slowest, s.timeForward(forwarder, overwriteWith("7")))
+			}
+			return slowest
+		}
+		for i := range 12 {
+			write(time.Second)
+			s.wait(100 * time.Millisecond) // a write that the node has already accepted must wait for it
+			s.net.Pause(s.replicas[i%3].id, shortStall)
+			if slowest := write(shortStall); slowest > pingLatency {
+				t.Errorf("pause %d: a write waited %v before it was forwarded", i, slowest)
+			}
+		}
+	})
 }
 
 func TestWriteHonorsHedgeOff(t *testing.T) {
@@ -143,14 +181,19 @@ func TestWriteLeavesStalledStore(t *testing.T) {
 	}
 }
 
-// TestOrderedWritesStayInQueue sends the writes whose effect depends on their coordinator.
-func TestOrderedWritesStayInQueue(t *testing.T) {
-	for name, p := range map[string]coordinator.Put{
+// listOrderedWrites returns the writes whose effect depends on their coordinator.
+func listOrderedWrites() map[string]coordinator.Put {
+	return map[string]coordinator.Put{
+		"set":       {Ops: []coordinator.Op{{Verb: coordinator.VerbSet, Item: kv.Item{Kind: kv.ItemSet, Name: "a"}}}},
 		"increment": {Ops: []coordinator.Op{addTo(kv.Item{}, 1)}},
 		"condition": {Value: []byte("7"), Condition: coordinator.Condition{IfAbsent: true}},
 		"w=1":       {Value: []byte("7"), Overwrite: true, Options: coordinator.Options{W: quorum.One}},
 		"sloppy":    {Value: []byte("7"), Overwrite: true, Options: coordinator.Options{Sloppy: true}},
-	} {
+	}
+}
+
+func TestOrderedWritesStayInQueue(t *testing.T) {
+	for name, p := range listOrderedWrites() {
 		playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
 			s.wait(stepGap)
 			s.occupyStore(s.replicas[0], 150*time.Millisecond)
@@ -159,6 +202,81 @@ func TestOrderedWritesStayInQueue(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestOrderedWritesLeaveStalledStore sends each write shortly before and long after a stall has lasted for 200 ms.
+func TestOrderedWritesLeaveStalledStore(t *testing.T) {
+	for name, p := range listOrderedWrites() {
+		for _, age := range []time.Duration{180 * time.Millisecond, time.Second} {
+			playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+				s.wait(stepGap)
+				s.occupyStore(s.replicas[0], 3*time.Second)
+				s.wait(age)
+				if took := s.timePut(s.replicas[0], p); took > hiddenLatency {
+					t.Errorf("%s: the write took %v after the disk had stalled for %v", name, took, age)
+				}
+			})
+		}
+	}
+}
+
+// TestOrderedWritesOutlastStall stalls the only store that can coordinate a write, which has no time for a second pass.
+func TestOrderedWritesOutlastStall(t *testing.T) {
+	for name, p := range listOrderedWrites() {
+		playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+			s.wait(stepGap)
+			s.occupyStore(s.replicas[1], 3*time.Second)
+			s.occupyStore(s.replicas[2], 3*time.Second)
+			s.occupyStore(s.replicas[0], 300*time.Millisecond)
+			s.wait(250 * time.Millisecond)
+			p.W, p.Sloppy, p.Timeout = quorum.One, false, 450*time.Millisecond
+			if err := s.put(0, p); err != nil {
+				t.Errorf("%s: %v", name, err)
+			}
+		})
+	}
+}
+
+// TestScriptOutlastsStall stalls all disks, and runs a script shortly before they recover.
+func TestScriptOutlastsStall(t *testing.T) {
+	playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+		s.must(s.runCopyField())
+		s.wait(stepGap)
+		for _, m := range s.replicas {
+			s.occupyStore(m, 400*time.Millisecond)
+		}
+		s.wait(250 * time.Millisecond)
+		s.must(s.runCopyField())
+	})
+}
+
+func (s *overwriteScene) runCopyField() error {
+	return s.callCoordinator(s.replicas[0], func(ctx context.Context, c *coordinator.Coordinator) error {
+		_, err := c.Run(ctx, coordinator.Procedure{Key: s.subject, Body: []byte{0}}) // see copyField
+		return err
+	})
+}
+
+// TestLostLockIsWithdrawnAfterStall lets a set-if-absent write learn that it has lost while its own commit is stalled.
+func TestLostLockIsWithdrawnAfterStall(t *testing.T) {
+	lock := func(holder string) coordinator.Put {
+		return coordinator.Put{Ops: []coordinator.Op{{Verb: coordinator.VerbSet, Value: []byte(holder), Exclusive: true}}}
+	}
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		s.wait(stepGap)
+		loser, begun := s.replicas[0], s.sched.Now()
+		s.occupyStore(loser, 150*time.Millisecond)
+		s.beginPut(loser, lock("loser"))
+		s.wait(50 * time.Millisecond) // it has read that the lock is free
+		for _, resume := range []func(){s.stall(0, 1), s.stall(0, 2)} {
+			s.sched.Schedule(begun+300*time.Millisecond, "resume", resume)
+		}
+		loser.disk.CommitTime.Store(int64(300 * time.Millisecond))
+		s.sched.Schedule(begun+200*time.Millisecond, "recover", func() { loser.disk.CommitTime.Store(0) })
+		s.must(s.put(1, lock("winner")))
+		s.wait(stepGap)
+		s.expectValues("winner")
+	})
 }
 
 // TestMovedWriteReturns lets the other replicas refuse a write that has left its first one. There is no time for a second pass.
@@ -206,21 +324,25 @@ func TestRefusalRestartsTheWait(t *testing.T) {
 
 // TestSlowDisksCauseNoMoves keeps all stores busy with commits that take longer than the longest delay of a hedged read.
 func TestSlowDisksCauseNoMoves(t *testing.T) {
-	playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
-		for _, m := range s.replicas {
-			m.disk.CommitTime.Store(int64(60 * time.Millisecond))
-		}
-		write := func() uint64 {
-			for range 40 {
-				s.beginPut(s.replicas[0], overwriteWith("7"))
-				s.wait(25 * time.Millisecond)
+	for commitTime, p := range map[time.Duration]coordinator.Put{
+		60 * time.Millisecond: overwriteWith("7"), 150 * time.Millisecond: {Ops: []coordinator.Op{addTo(kv.Item{}, 1)}},
+	} {
+		playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+			for _, m := range s.replicas {
+				m.disk.CommitTime.Store(int64(commitTime))
 			}
-			return s.sumStats().Forwards
-		}
-		if whileLearning, later := write(), write(); later > whileLearning {
-			t.Errorf("%d of 40 writes have moved", later-whileLearning)
-		}
-	})
+			write := func() uint64 {
+				for range 40 {
+					s.beginPut(s.replicas[0], p)
+					s.wait(commitTime * 5 / 12)
+				}
+				return s.sumStats().Forwards
+			}
+			if whileLearning, later := write(), write(); later > whileLearning {
+				t.Errorf("%d of 40 writes have moved while each commit took %v", later-whileLearning, commitTime)
+			}
+		})
+	}
 }
 
 func TestDistantReplicasGetNoPings(t *testing.T) {

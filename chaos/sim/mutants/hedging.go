@@ -8,9 +8,31 @@ func hedgingBugs() []plantedBug {
 	plant := func(name, breaks, test string, e edit) plantedBug {
 		return plantedBug{name: "hedging: " + name, breaks: breaks, pkg: "./chaos/sim", test: test, file: e.file, old: e.old, new: e.new}
 	}
+	plantIn := func(pkg, name, breaks, test string, e edit) plantedBug {
+		b := plant(name, breaks, test, e)
+		b.pkg = "./coordinator/internal/" + pkg
+		return b
+	}
 	return []plantedBug{
 		plant("a write is forwarded without a ping", hides, "TestWriteAvoidsPausedCoordinator", edit{ping, "len(ids) < 2", "true"}),
 		plant("a write waits for an overdue store", hides, "TestWriteLeavesStalledStore", edit{hedging, "if !mayMove(p, pl) {", "if true {"}),
+		plant("probes leave no budget for a ping", hides, "TestWritesAloneAvoidPausedNodes",
+			edit{ping, "if ps.hasNext() {\n\t\t\t\tp.HedgeBudget.Spend(1)", "if ps.hasNext() && p.HedgeBudget.Spend(1) {"}),
+		plantIn("fanout", "late pings do not reorder avoided replicas", hides, "TestWritesLeavePausedNodeAmongAvoidedOnes",
+			edit{latency, "forWrite && e.avoided", "false"}),
+		plant("an increment waits for a stalled store", hides, "TestOrderedWritesLeaveStalledStore",
+			edit{hedging, "min(wr.pool.StoreStall(), commitTime)", "0"}),
+		plant("slow disks make increments move", isSame, "TestSlowDisksCauseNoMoves",
+			edit{hedging, "min(wr.pool.StoreStall(), commitTime)", "commitTime"}),
+		plantIn("write", "a sync in the background makes increments move", isSame, "TestQueueLimitOfOrderedWrite",
+			edit{hedging, "min(wr.pool.StoreStall(), commitTime)", "wr.pool.StoreStall()"}),
+		plantIn("write", "a write that needs all replicas moves", isCheap, "TestQueueLimitOfOrderedWrite",
+			edit{hedging, "pl.RepliesNeeded(p.W) < pl.N", "true"}),
+		plant("an increment never returns to its first replica", staysWritable, "TestOrderedWritesOutlastStall",
+			edit{hedging, "!mayMove(&r.put, pl)", "!mayMove(&r.put, pl) || !isSameAnywhere(&r.put, pl)"}),
+		plant("a script leaves a stalled store", staysWritable, "TestScriptOutlastsStall", edit{hedging, "p.ReadSet == nil", "true"}),
+		plant("a stalled store refuses the withdrawal of a lost lock", isSame, "TestLostLockIsWithdrawnAfterStall",
+			edit{"coordinator/internal/write/exclusive.go", "in.Hedge = message.HedgeOff", "in.Hedge = message.HedgeAuto"}),
 		plant("a late write gets a second coordinator", isSame, "TestSlowCoordinatorGetsNoRival",
 			edit{routing, "fanout.RescueDelay(ctx, r.wr.pool.LongestRoundTrip(pl))", "fanout.HedgeCap"}),
 		plant("a refusal shortens the next coordinator's time", isSame, "TestRefusalRestartsTheWait",

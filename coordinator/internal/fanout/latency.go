@@ -296,7 +296,10 @@ func (l *Latencies) sortNodes(ids []kv.NodeID, class func(kv.NodeID) int, forWri
 // better.
 func (e *estimate) computeRank(class int, distance time.Duration, forWrite bool) (group int, cost float64) {
 	group, cost = 2*class, e.p98
-	if forWrite {
+	switch {
+	case forWrite && e.avoided: // if all replicas are avoided, only its late pings show which of them has paused
+		cost += e.writes.p98
+	case forWrite:
 		cost = e.writes.p98
 	}
 	if class == classFar {

@@ -248,6 +248,21 @@ func TestSilenceCountsDespiteHighEstimate(t *testing.T) {
 	}
 }
 
+func TestWritesLeavePausedNodeAmongAvoidedOnes(t *testing.T) {
+	l, ids := newLatencies(assumeNearby), []kv.NodeID{1, 2}
+	for range 20 {
+		l.Observe(1, HedgeCap, false)
+		l.Observe(2, HedgeCap, false)
+	}
+	l.ObserveWrite(2, time.Now(), false) // node 1 is now slightly faster for writes
+	for range 5 {
+		l.Observe(1, HedgeCap, false)
+	}
+	if l.SortForWrite(ids, func(kv.NodeID) int { return classNear }); ids[0] != 2 {
+		t.Error("writes still prefer the node that answers no ping")
+	}
+}
+
 // A node that gossip believes to be dead gets neither reads nor probes.
 func TestDeadNodesAreNotProbed(t *testing.T) {
 	l := newLatencies(assumeNearby)

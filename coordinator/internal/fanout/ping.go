@@ -57,8 +57,11 @@ func (ps *pings) sendNext(ctx context.Context) {
 	ps.pool.Replicas.Progress(ctx, ps.ids[i], ps.Expect(i))
 }
 
-// awaitReply returns the index of the first node that replies. It pings the next node immediately after a failure, and within the
-// budget for hedges whenever a reply is late. If none replies in time, it chooses one that it has not pinged, or else the first.
+// awaitReply returns the index of the first node that replies. It pings the next node after a failure, and whenever a reply is late.
+// If none replies in time, it chooses one that it has not pinged, or else the first.
+//
+// A hedged ping is charged to the budget for hedges, but is sent even if that is empty, as it often is after probes of slow nodes. Pings
+// cannot overload a cluster: a node answers them without any work, and gets none while it keeps replying.
 func (ps *pings) awaitReply(ctx context.Context) int {
 	p, end := ps.pool, time.Now().Add(RescueDelay(ctx, 0)/4)
 	timer := p.AcquireTimer(ps.chooseWait(end))
@@ -82,7 +85,8 @@ func (ps *pings) awaitReply(ctx context.Context) int {
 			if !time.Now().Before(end) {
 				return len(ps.sent) % len(ps.ids)
 			}
-			if ps.hasNext() && p.HedgeBudget.Spend(1) {
+			if ps.hasNext() {
+				p.HedgeBudget.Spend(1)
 				p.Counters.Hedges.Add(1)
 				trace.From(ctx).MarkPeer(trace.KindHedge, ps.ids[len(ps.sent)], "hedge: the reply to a ping is late, so ping %s too")
 				ps.sendNext(ctx)

@@ -51,23 +51,36 @@ func isOverloaded(err error) bool {
 	return ok && e.Code == kv.CodeOverloaded && e.Outcome == kv.NotApplied
 }
 
-// mayMove reports whether a write should leave a replica as soon as its store is overdue. The write must be able to do without that
-// replica, and have the same effect at any other. An overwrite below a majority may find only what its coordinator holds. Conditions and
-// mutations that clients send to one node are serialized by its store, and would run concurrently if some of them moved.
+// mayMove reports whether a write may leave a replica before it has waited there for the full time. It must be able to do without that
+// replica. A script must not, because it holds a lease there, and nothing would bring it back if the other replicas refused it too.
 func mayMove(p *message.Put, pl quorum.Plan) bool {
-	return p.Hedge != message.HedgeOff && len(p.Ops) == 0 && p.Condition.IsZero() &&
+	return p.Hedge != message.HedgeOff && p.ReadSet == nil && pl.RepliesNeeded(p.W) < pl.N
+}
+
+// isSameAnywhere reports whether a write has the same effect at any replica. An overwrite below a majority may find only what its
+// coordinator holds. Conditions and mutations that clients send to one node are serialized by its store, and would run concurrently if
+// some of them moved.
+func isSameAnywhere(p *message.Put, pl quorum.Plan) bool {
+	return len(p.Ops) == 0 && p.Condition.IsZero() &&
 		!p.Sloppy && p.W.IsMajority(p.N) && len(pl.Groups) == 1 && pl.RepliesNeeded(p.W) < len(pl.Groups[0])
 }
 
 // chooseQueueLimit returns how long a write may wait for the local store, before another replica should coordinate it. It returns zero if
 // the write should not even enter the queue.
+//
+// A write that depends on its coordinator leaves only a long queue or a stalled store. A stall counts from its beginning, so the writes
+// in the queue leave together, and later ones do not wait at all.
 func (wr *Writer) chooseQueueLimit(ctx context.Context, p *message.Put, pl quorum.Plan) time.Duration {
 	limit := fanout.RescueDelay(ctx, 0) / 2 // give up before the node that forwarded the write tries another replica
 	if !mayMove(p, pl) {
 		return limit
 	}
+	commitTime := wr.pool.CommitTime()
+	if !isSameAnywhere(p, pl) {
+		return max(limit-min(wr.pool.StoreStall(), commitTime), 0) // a slow sync in the background does not hold up the queue
+	}
 	limit = min(limit, wr.pool.LimitHedgeDelay(wr.pool.Latencies.MoveDelay(wr.pool.Self, pl.Groups[0])))
-	if wr.pool.CommitTime() >= limit {
+	if commitTime >= limit {
 		return 0
 	}
 	return limit
