@@ -125,7 +125,7 @@ func TestWriteHonorsHedgeOff(t *testing.T) {
 }
 
 // TestSlowCoordinatorGetsNoRival holds back the records that a responsive coordinator sends. If another replica coordinated the write
-// too, the key would forget its ID before that record arrives, and the replaced value would return.
+// too, the key could forget its ID before that record arrives, and the replaced value would return.
 func TestSlowCoordinatorGetsNoRival(t *testing.T) {
 	for slow := range 3 {
 		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
@@ -135,6 +135,9 @@ func TestSlowCoordinatorGetsNoRival(t *testing.T) {
 				s.sched.Schedule(s.sched.Now()+shortStall, "resume", resume)
 			}
 			s.must(s.putThrough(s.findForwarder(), coordinator.Put{Value: []byte("old")}))
+			if got := s.sumStats().Forwards; got != 1 {
+				t.Errorf("the write was forwarded %d times", got)
+			}
 			for s.countValuesAt(fast) == 0 {
 				s.wait(time.Millisecond)
 			}
