@@ -363,7 +363,7 @@ func (l *Latencies) estimateOf(id kv.NodeID) *estimate {
 
 // Budget limits hedges and latency probes. It is a token bucket that is filled by calls instead of
 // time: each call to a replica earns a twentieth of a hedge or probe, so these stay within 5% of the calls.
-// It is safe for concurrent use.
+// Only hedged pings may exceed it. It is safe for concurrent use.
 type Budget struct{ calls atomic.Int64 }
 
 // CallsPerHedge is how many ordinary calls earn one hedged read, and BudgetBurst is how many hedged reads a
