@@ -93,6 +93,16 @@ func isMinorityDefault(s *Sibling) bool {
 	return s.Kind == KindEnd && slices.Equal(s.Meta, defaultMark) && expirySetAt(s) == s.Stamp-1
 }
 
+// isMajorityExpiry reports whether the sibling s is an expiry that has read a majority.
+func isMajorityExpiry(s *Sibling) bool {
+	return s.Kind == KindEnd && findMinorityRenewal(s) == 0 && !isMinorityDefault(s)
+}
+
+// isExtendedBy reports whether s is a majority's expiry that would not outlast one at the time end.
+func isExtendedBy(s *Sibling, end int64) bool {
+	return isMajorityExpiry(s) && (end == 0 || (s.Expires != 0 && s.Expires <= end))
+}
+
 func (r Record) putExpiry(end int64, mark []Meta, by Author) (Record, vclock.Dot) {
 	r = r.Conclude(by.Stamp)
 	setAt := r.Told()
@@ -100,7 +110,11 @@ func (r Record) putExpiry(end int64, mark []Meta, by Author) (Record, vclock.Dot
 		setAt = by.Stamp
 	}
 	// Without a home, a tombstone stays, because it keeps a merge from restoring the deleted value.
+	isMinorityRenewal := by.Reach != ReachMajority && mark == nil
 	isReplaced := func(v Version) bool {
+		if isMinorityRenewal && isExtendedBy(&v.Value, end) {
+			return false // it must still hold if the renewal is overruled
+		}
 		return (by.Home && isDelete(&v.Value)) || (v.Value.Kind == KindEnd && !by.Late(v))
 	}
 	switch {
@@ -212,7 +226,7 @@ func (r Record) isOverruled(s *Sibling) bool {
 func (r Record) hasExpiredUnrenewed(at HLC) bool {
 	var end HLC
 	for i := range r.Live {
-		if s := &r.Live[i].Value; s.Kind == KindEnd && findMinorityRenewal(s) == 0 && !isMinorityDefault(s) && s.Stamp >= r.Notes.getCut() {
+		if s := &r.Live[i].Value; isMajorityExpiry(s) && s.Stamp >= r.Notes.getCut() {
 			if !s.Expired(at.Time()) {
 				return false
 			}

@@ -99,6 +99,7 @@ func loneWriteBugs() []plantedBug {
 		bySearch.plant("alone: the default TTL of a counter's value extends an expiry", staysExpired, "kv/op.go", " && by.Reach != ReachMinority {", " {"),
 		bySearch.plant("alone: a late renewal extends an expiry", staysExpired, expiry, "return r.hasExpiredUnrenewed(s.Stamp)", "return false"),
 		bySearch.plant("alone: a second renewal counts as late", "a renewal in time keeps the key", expiry, "first = min(first, cmp.Or(findMinorityRenewal(&r.Live[i].Value), first))", "_ = cmp.Or(i)"),
+		bySearch.plant("alone: a renewal replaces that of a majority", "a renewal in time keeps the key", expiry, "if isMinorityRenewal && ", "if false && isMinorityRenewal && "),
 		byScene("TestPutKeepsDefaultExpiryOfZone").plant("alone: a later put shortens the default TTL", "no data expires early",
 			expiry, "(o.Stamp < s.Stamp || r.isFlagged(v.Dot))", "true"),
 		site{bySearch.pkg, "TestLoneSetInLinkedBucket"}.plant("alone: a value in a linked bucket gets no TTL", "data expires with its bucket's TTL",

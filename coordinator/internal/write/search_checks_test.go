@@ -201,7 +201,9 @@ func (s *search) mayExtend(h *history, i int) bool {
 		j, k := h.attempts[a].write, h.kindOf(a)
 		isConcurrent := (!w.after.has(j) || h.writes[j].isRetried()) && !h.writes[j].after.has(i)
 		isInTime := timeOfAttempt(a).Before(end) && (!w.after.has(j) || !k.hasMajority())
-		if j != i && ((k.is("EFR") && isInTime) || (k.hasMajority() && isConcurrent)) {
+		// A lone renewal can bring back a value that it has missed: see docs/guarantees.md.
+		missesValue := k == 'r' && w.kind.is("T") && h.attempts[a].base.from&w.attempts == 0
+		if j != i && ((k.is("EFR") && isInTime) || missesValue || (k.hasMajority() && isConcurrent)) {
 			return true
 		}
 	}

@@ -407,6 +407,7 @@ var searchCases = []searchCase{
 	{"overtaken counters", options{hasLateStores: true, isOvertaken: true}, size{"PS", 2, 4}, []size{{"PSD", 3, 4}}},
 	{"expiries", options{keepsActors: true}, size{"IiEFr", 3, 3}, []size{{"TIiEFRr", 4, 4}}},
 	{"repeated renewals", options{isSequence: true}, size{"IFrr", 4, 4}, nil},
+	{"overruled renewals", options{isSequence: true}, size{"IFRr", 4, 4}, nil},
 	{"default TTL", options{hasDefaultTTL: true}, size{"TIisEF", 3, 3}, []size{{"TIisEF", 4, 4}}},
 	{"locks", options{isSequence: true, isOvertaken: true}, size{"TLL", 3, 5}, nil},
 	{"locks beside 0.7", options{isSequence: true, isOvertaken: true, isMixed: true}, size{"TLL", 3, 5}, nil},
