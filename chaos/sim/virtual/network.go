@@ -39,6 +39,8 @@ type Network struct {
 	// Distance returns the round-trip time between two nodes, to which the random delays are added. It must not be
 	// replaced once a node has started.
 	Distance func(a, b kv.NodeID) time.Duration
+	// IsSteady turns off the occasional long delays, for a test that bounds the latency of requests.
+	IsSteady bool
 	// OnSend, if set, is called on the scheduler's goroutine after a node has sent a request.
 	OnSend func(from kv.NodeID)
 	// OnRequest, if set, lets a test inspect each request as it is sent.
@@ -206,7 +208,7 @@ func (n *Network) drawFault(list []*float64, id, salt uint64) bool {
 func (n *Network) drawDelay(from, to kv.NodeID, id uint64) time.Duration {
 	x := random.Mix(n.seed, random.SaltDelay, id)
 	longest := 2 * time.Millisecond
-	if x%16 == 0 {
+	if x%16 == 0 && !n.IsSteady {
 		longest = maxJitter
 	}
 	longest += n.sumInjectedDelays(Link{From: from, To: to})
