@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/coordtest"
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
@@ -136,6 +137,49 @@ func TestListWithFaults(t *testing.T) {
 				if got, err := n.listAll(List{Bucket: "b", Limit: 3}); err != nil || got != "a:1 b:1 c:1 d:1 e:1 f:1 g:1 h:1" {
 					t.Errorf("%s: %q, %v", name, got, err)
 				}
+			}
+		})
+	}
+}
+
+// More listings than the budget can hedge do without a silent node, whichever of the others it is.
+func TestListAvoidsSilentNode(t *testing.T) {
+	for silent := 1; silent <= 2; silent++ {
+		runWorld(t, 3, func(w *world) {
+			w.putKeys("b", "a")
+			w.nodes[silent].setFault(nodeFault{silent: true})
+			for i := range 2 * fanout.BudgetBurst {
+				begun := time.Now()
+				if got, err := w.nodes[0].listAll(List{Bucket: "b"}); err != nil || got != "a:1" || time.Since(begun) > 2*fanout.HedgeCap {
+					t.Fatalf("listing %d returned %q and %v after %v", i, got, err, time.Since(begun))
+				}
+			}
+		})
+	}
+}
+
+// If all nodes are slow, hedges cannot help, and must add little load.
+func TestSlowListingsAreRarelyHedged(t *testing.T) {
+	const listings = 4 * fanout.BudgetBurst
+	for _, tt := range []struct {
+		first, others time.Duration
+		mostHedges    uint64
+	}{
+		{first: 20 * time.Millisecond, others: 55 * time.Millisecond},
+		{first: 100 * time.Millisecond, others: 100 * time.Millisecond, mostHedges: fanout.BudgetBurst + listings/fanout.CallsPerHedge},
+	} {
+		runWorld(t, 3, func(w *world) {
+			w.nodes[0].setFault(nodeFault{slow: tt.first})
+			w.nodes[1].setFault(nodeFault{slow: tt.others})
+			w.nodes[2].setFault(nodeFault{slow: tt.others})
+			lister := w.addNode(90, w.nodes[0].View())
+			for range listings {
+				if _, err := lister.listAll(List{Bucket: "b"}); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if got := lister.Stats().Hedges; got > tt.mostHedges {
+				t.Errorf("%+v: %d of %d listings were hedged", tt, got, listings)
 			}
 		})
 	}

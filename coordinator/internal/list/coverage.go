@@ -58,7 +58,17 @@ func (c *coverage) excludeNodes(isExcluded func(kv.NodeID) bool) {
 
 // nextNodes returns the further nodes to call now, so that every partition can reach its quorum. It assumes
 // that the calls in flight will succeed, unless they are overdue.
-func (c *coverage) nextNodes() (ask []kv.NodeID) {
+func (c *coverage) nextNodes() []kv.NodeID { return c.chooseNodes(!c.late) }
+
+// mayHedge reports whether a node that was not called yet could help a partition to reach its quorum.
+func (c *coverage) mayHedge() bool {
+	return slices.ContainsFunc(c.nodes, func(id kv.NodeID) bool { return c.isWanted(c.tallies, id) })
+}
+
+// chooseHedges returns the further nodes to call now, so that every partition can reach its quorum without the calls in flight.
+func (c *coverage) chooseHedges() []kv.NodeID { return c.chooseNodes(false) }
+
+func (c *coverage) chooseNodes(expectsReplies bool) (ask []kv.NodeID) {
 	if len(c.nodes) == 0 {
 		return nil
 	}
@@ -66,7 +76,7 @@ func (c *coverage) nextNodes() (ask []kv.NodeID) {
 	for i, t := range c.tallies {
 		expected[i] = t.Clone()
 	}
-	if !c.late {
+	if expectsReplies {
 		for id, replied := range c.asked {
 			if !replied {
 				c.countReply(expected, id)
@@ -74,7 +84,7 @@ func (c *coverage) nextNodes() (ask []kv.NodeID) {
 		}
 	}
 	c.nodes = slices.DeleteFunc(c.nodes, func(id kv.NodeID) bool {
-		wanted := c.callsAll || slices.ContainsFunc(c.partitions[id], func(i int) bool { return expected[i].Wants(id) })
+		wanted := c.callsAll || c.isWanted(expected, id)
 		if wanted {
 			c.countReply(expected, id)
 			c.asked[id] = false
@@ -83,6 +93,10 @@ func (c *coverage) nextNodes() (ask []kv.NodeID) {
 		return wanted
 	})
 	return ask
+}
+
+func (c *coverage) isWanted(tallies []*quorum.Tally, id kv.NodeID) bool {
+	return slices.ContainsFunc(c.partitions[id], func(i int) bool { return tallies[i].Wants(id) })
 }
 
 func (c *coverage) countReply(tallies []*quorum.Tally, id kv.NodeID) {

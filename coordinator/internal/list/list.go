@@ -25,6 +25,8 @@ import (
 type Lister struct {
 	pool   *fanout.Pool
 	reader Reader
+	// hedgeBudget is separate from that of reads, which slow listings could otherwise use up.
+	hedgeBudget fanout.Budget
 }
 
 // Reader is the part of [read.Reader] with which a listing checks single keys.
@@ -37,7 +39,9 @@ type Reader interface {
 
 // NewLister returns a lister that reaches replicas through pool.
 func NewLister(pool *fanout.Pool, reader Reader) *Lister {
-	return &Lister{pool: pool, reader: reader}
+	ls := &Lister{pool: pool, reader: reader}
+	ls.hedgeBudget.Earn(fanout.BudgetBurst * fanout.CallsPerHedge)
+	return ls
 }
 
 // List is a request for the keys of a bucket, in the bytewise order of their names.
@@ -300,39 +304,63 @@ func (ls *Lister) fetchLists(
 	req := l.selectNames(after)
 	req.N, req.Limit, req.At = max(l.N, planAt(0).MaxN), namesPerNode(p, l), ls.pool.Clock.Now()
 	req.LastWriteWins, req.Detail = b.Policy() == bucket.LWW, l.Detail
-	calls := fanout.NewCalls[kv.NodeID, message.ListReply](ls.pool, len(covered.nodes))
 	covered.excludeNodes(isExcluded)
 	covered.callsAll = l.Sweep != nil
-	var lists []NodeList
-	timer := ls.pool.AcquireTimer(fanout.RescueDelay(ctx, ls.pool.RoundTripAcross()))
-	defer ls.pool.ReleaseTimer(timer)
-	silent, begun := make([]kv.NodeID, 0, 2*kv.MaxN), time.Now()
-	for {
-		for _, id := range covered.nextNodes() {
-			silent = append(silent, id)
+	lists, err := ls.collectLists(ctx, p, req, covered, l.Sweep)
+	if err != nil {
+		return nil, nil, err
+	}
+	if state, at := covered.progress(); state == quorum.Lost {
+		return nil, nil, ShortfallError(ctx, planAt(at), covered.tallyOf(at))
+	}
+	return lists, covered, l.Sweep.recordListing(ctx, covered, lists, planAt)
+}
+
+// collectLists sends req to the nodes that covered chooses, until every partition has its quorum or one cannot get it.
+//
+// The cost of a listing varies too much for the latency estimates of reads. A node is therefore late once it has taken
+// [fanout.HedgeCap] more than twice as long as the others. The listing then hedges, within a budget of 5% of all listings. After a
+// longer silence, it calls further nodes regardless of that budget.
+func (ls *Lister) collectLists(
+	ctx context.Context, p quorum.Plan, req message.ListRequest, covered *coverage, sweep *Sweep,
+) (lists []NodeList, err error) {
+	calls, roundTrip := fanout.NewCalls[kv.NodeID, message.ListReply](ls.pool, len(covered.nodes)), ls.pool.RoundTripAcross()
+	hedge, rescue := ls.pool.AcquireTimer(fanout.HedgeCap+roundTrip), ls.pool.AcquireTimer(fanout.RescueDelay(ctx, roundTrip))
+	defer ls.pool.ReleaseTimer(hedge)
+	defer ls.pool.ReleaseTimer(rescue)
+	silent, begun := make([]openCall, 0, 2*kv.MaxN), time.Now()
+	callNodes := func(ids []kv.NodeID) {
+		for _, id := range ids {
+			silent = append(silent, openCall{id, time.Now()})
 			calls.Go(id, func() (message.ListReply, error) { return ls.fetchNames(ctx, p, id, req) })
 		}
-		switch state, at := covered.progress(); state {
-		case quorum.Reached:
-			if !l.Sweep.awaitsReplies(covered, lists, ls.pool.Cluster.Alive) {
-				return lists, covered, l.Sweep.recordListing(ctx, covered, lists, planAt)
-			}
-		case quorum.Lost:
-			return nil, nil, ShortfallError(ctx, planAt(at), covered.tallyOf(at))
-		case quorum.Pending:
+	}
+	ls.hedgeBudget.Earn(1)
+	for {
+		callNodes(covered.nextNodes())
+		state, _ := covered.progress()
+		if state == quorum.Lost || (state == quorum.Reached && !sweep.awaitsReplies(covered, lists, ls.pool.Cluster.Alive)) {
+			ls.observeUnanswered(silent)
+			return lists, nil
 		}
 		select {
 		case a := <-calls.Results:
 			ls.noteWait(ctx, silent, begun)
-			silent = slices.DeleteFunc(silent, func(id kv.NodeID) bool { return id == a.From })
+			silent = slices.DeleteFunc(silent, func(c openCall) bool { return c.node == a.From })
 			if stale := message.NewerView(p, a.Err); stale != nil {
-				return nil, nil, stale
+				return nil, stale
 			}
 			covered.recordReply(a.From, a.Value.OutOfSync, a.Err)
 			if a.Err == nil {
 				lists = append(lists, NodeList{a.Value, a.From})
 			}
-		case <-timer.C:
+			hedge.Reset(fanout.HedgeCap + roundTrip + time.Since(begun))
+		case <-hedge.C:
+			if len(calls.Results) == 0 && covered.mayHedge() && ls.hedgeBudget.Spend(1) {
+				ls.pool.Counters.Hedges.Add(1)
+				callNodes(covered.chooseHedges())
+			}
+		case <-rescue.C:
 			covered.late = true
 		case <-ctx.Done():
 			ls.noteWait(ctx, silent, begun)
@@ -341,10 +369,26 @@ func (ls *Lister) fetchLists(
 	}
 }
 
+// openCall is a request for names that has no reply yet.
+type openCall struct {
+	node kv.NodeID
+	sent time.Time
+}
+
+// observeUnanswered counts the calls that a listing has abandoned against their nodes, so that later listings and reads try
+// those nodes last. A call that has only just been sent says nothing about its node.
+func (ls *Lister) observeUnanswered(silent []openCall) {
+	for _, c := range silent {
+		if took := time.Since(c.sent); took >= fanout.HedgeCap {
+			ls.pool.Latencies.Observe(c.node, took, false)
+		}
+	}
+}
+
 // noteWait attributes the time since begun to the first of the nodes that had not replied.
-func (ls *Lister) noteWait(ctx context.Context, silent []kv.NodeID, begun time.Time) {
+func (ls *Lister) noteWait(ctx context.Context, silent []openCall, begun time.Time) {
 	if len(silent) > 0 {
-		ls.pool.EndWait(ctx, silent[0], begun)
+		ls.pool.EndWait(ctx, silent[0].node, begun)
 	}
 }
 
