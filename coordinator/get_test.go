@@ -283,6 +283,38 @@ func TestValueReplacedDuringRead(t *testing.T) {
 	})
 }
 
+// The only replica that may still have a replaced value is silent. The read must start over instead of waiting for it.
+func TestValueReplacedBesideSilentReplica(t *testing.T) {
+	for _, isMonotonic := range []bool{false, true} {
+		runWorld(t, 5, func(w *world) {
+			owners := w.owners(key)
+			owners[0].mustPut(withOptions(putOf(string(bytes.Repeat([]byte("big"), kv.InlineLimit))), Options{W: All}))
+			owners[0].setFault(nodeFault{slowValue: 20 * time.Millisecond})
+			owners[1].setFault(nodeFault{slowValue: 20 * time.Millisecond})
+			owners[2].setFault(nodeFault{silent: true})
+			time.AfterFunc(10*time.Millisecond, func() { owners[0].mustPut(Put{Key: key, Value: []byte("new"), Overwrite: true}) })
+			begun := time.Now()
+			w.checkSame("values", valuesOf(owners[4].mustGet(Get{Monotonic: isMonotonic})), values("new"))
+			if took := time.Since(begun); took > 4*fanout.HedgeCap {
+				t.Errorf("with monotonic=%t, the read took %v", isMonotonic, took)
+			}
+		})
+	}
+}
+
+// If the replicas that were read have damaged copies of a value, the read waits for another, however slow that is.
+func TestValueFromSlowLastReplica(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		owners := w.owners(key)
+		big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
+		owners[0].mustPut(withOptions(putOf(big), Options{W: All}))
+		owners[0].setFault(nodeFault{noValue: true})
+		owners[1].setFault(nodeFault{noValue: true})
+		owners[2].setFault(nodeFault{slowValue: time.Second})
+		w.checkSame("values", valuesOf(owners[0].mustGet(Get{Options: Options{R: One}})), values(big))
+	})
+}
+
 func TestHedges(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)

@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 )
@@ -77,6 +78,58 @@ func TestMonotonicCannotStore(t *testing.T) {
 			t.Errorf("gave up after %v", took)
 		}
 		w.checkSame("acked", e.Acked, nodeNames(owners[0]))
+	})
+}
+
+// A replica with a stalled disk replies to reads, but stores nothing. Either of two replicas may be the one that the read leaves out.
+func TestMonotonicAvoidsStalledDisk(t *testing.T) {
+	for _, hedge := range []Hedge{HedgeAuto, HedgeOff} {
+		var slowest time.Duration
+		for stalled := 1; stalled <= 2; stalled++ {
+			runWorld(t, 3, func(w *world) {
+				owners := w.owners(key)
+				w.putOnlyAt(owners[0], "v")
+				owners[stalled].setFault(nodeFault{disk: time.Minute})
+				g, begun := monotonic(Quorum), time.Now()
+				g.Hedge = hedge
+				w.checkSame("values", valuesOf(owners[0].mustGet(g)), values("v"))
+				slowest = max(slowest, time.Since(begun))
+				if owners[3-stalled].record(key).Absent() {
+					t.Error("the read has returned a value that only one replica holds")
+				}
+			})
+		}
+		if hasWaited := slowest > fanout.HedgeCap; hasWaited != (hedge == HedgeOff) || slowest > fanout.MaxRescueDelay {
+			t.Errorf("hedge %d: the read took %v", hedge, slowest)
+		}
+	}
+}
+
+// A replica that may have lost data does not replace one with a stalled disk.
+func TestMonotonicCountsNoRecoveringReplica(t *testing.T) {
+	for stalled := 1; stalled <= 2; stalled++ {
+		runWorld(t, 3, func(w *world) {
+			owners := w.owners(key)
+			w.putOnlyAt(owners[0], "v")
+			owners[stalled].setFault(nodeFault{disk: time.Minute})
+			owners[3-stalled].setFault(nodeFault{recovering: true})
+			w.checkError(owners[0].getError(monotonic(Quorum)), kv.CodeStale, "", "1 of 2", "not in sync")
+		})
+	}
+}
+
+// A silent replica must not keep a read from starting over, after another has refused its write-back.
+func TestMonotonicAfterReapBesideSilentReplica(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		owners := w.owners(key)
+		w.putOnlyAt(owners[0], "v")
+		owners[1].raiseReap(7)
+		owners[2].setFault(nodeFault{silent: true})
+		begun := time.Now()
+		w.checkSame("values", valuesOf(owners[0].mustGet(monotonic(Quorum))), values("v"))
+		if took := time.Since(begun); took > fanout.MaxRescueDelay+3*fanout.HedgeCap {
+			t.Errorf("the read took %v", took)
+		}
 	})
 }
 

@@ -211,6 +211,42 @@ func TestSessionTokenCoversFastClocks(t *testing.T) {
 	})
 }
 
+// Either of two replicas may be the one that the read leaves out, and that completes the majority in place of a stalled one.
+func TestSessionTokenCoversAnUnreadHolder(t *testing.T) {
+	for stalled := range 2 {
+		playSessionScene(t, 3, func(s *sessionScene) {
+			var ann, bob sessionUser
+			peers := []*machine{s.b, s.c}
+			s.w.net.IsSteady = true
+			peers[stalled].disk.CommitTime.Store(int64(time.Minute))
+			s.mustWrite(&ann, s.a, questionKey)
+			ahead := peers[1-stalled].advanceClock(5 * time.Second)
+			s.read.R = quorum.Quorum
+			s.mustRead(&bob, s.a, questionKey)
+			s.expectToken(&bob, ahead, "the clock of a replica that holds the value")
+		})
+	}
+}
+
+// A node that cannot sync an earlier write never replies to a session's quorum read. It gets more reads than it can hedge.
+func TestSessionAvoidsOwnStalledDisk(t *testing.T) {
+	playSessionScene(t, 3, func(s *sessionScene) {
+		var ann sessionUser
+		s.w.net.IsSteady = true
+		s.noToken = true
+		unsynced := coordinator.Options{W: quorum.All, Durability: coordinator.DurabilityAsync}
+		s.expectCode(s.tryWrite(&ann, s.b, coordinator.Put{Key: questionKey, Options: unsynced}), "")
+		s.a.disk.CommitTime.Store(int64(time.Minute))
+		s.noToken, s.read.R = false, quorum.Quorum
+		for i := range 200 {
+			begun := s.w.sched.Now()
+			if s.mustRead(&ann, s.a, questionKey); s.w.sched.Now()-begun > promptLatency {
+				t.Fatalf("read %d took %v", i, s.w.sched.Now()-begun)
+			}
+		}
+	})
+}
+
 func TestValueCarriesItsAuthorsToken(t *testing.T) {
 	playSessionScene(t, 3, func(s *sessionScene) {
 		ahead := s.a.process.Clock().Now() + kv.Instant(20_000)

@@ -92,6 +92,9 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	if q.Epoch != 0 {
 		rd.pool.DeferEarlierOwners(p, owners)
 	}
+	if q.Session == message.SessionQuorum {
+		rd.deferStalledSelf(owners)
+	}
 	c := rd.acquireCollector(ctx)
 	asked := c.start(p, q, owners)
 	if suspect := rd.pool.Latencies.NoteSkipped(c.owners, asked, locality.Class); suspect != 0 && q.Hedge == message.HedgeAuto {
@@ -328,6 +331,23 @@ func (t *readTimers) advance(now time.Time, hedges bool) time.Duration {
 		t.hedge = now.Add(t.hedgeEvery)
 	}
 	return min(t.hedge.Sub(now), t.rescue.Sub(now))
+}
+
+// fetchFrom reads a key from one node. It gives up after [fanout.RescueDelay], so that a silent node leaves time for another attempt.
+func (rd *Reader) fetchFrom(ctx context.Context, p quorum.Plan, id kv.NodeID, req message.FetchRequest) (message.FetchReply, error) {
+	ctx, cancel := context.WithTimeout(ctx, fanout.RescueDelay(ctx, rd.pool.RoundTrip(id)))
+	defer cancel()
+	return fanout.Call(p, func(f message.Fence) (message.FetchReply, error) {
+		req.Fence = f
+		calls := fanout.NewCalls[kv.NodeID, message.FetchReply](rd.pool, 1)
+		rd.pool.Replicas.Fetch(ctx, id, req, calls.Expect(id))
+		select {
+		case got := <-calls.Results:
+			return got.Value, got.Err
+		case <-ctx.Done(): // a read of the local store ignores ctx
+			return message.FetchReply{}, quorum.ErrNoReply
+		}
+	})
 }
 
 // fetchInBackground fetches from nodes concurrently, in the background. It calls done with all replies, in the order of the

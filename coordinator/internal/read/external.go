@@ -23,6 +23,7 @@ var (
 type Source struct {
 	ID       kv.NodeID
 	fallback bool
+	isHolder bool // it has replied with the value's version
 }
 
 // fetchExternal fetches the bytes of v, a large value that is stored outside its record. It tries the next
@@ -47,6 +48,7 @@ func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v
 	delay := fanout.RescueDelay(ctx, rd.pool.RoundTripAcross())
 	timer := rd.pool.AcquireTimer(delay)
 	defer rd.pool.ReleaseTimer(timer)
+	var recheck <-chan time.Time
 	for callNext(); calls.Open > 0; {
 		select {
 		case d := <-calls.Results:
@@ -59,6 +61,15 @@ func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v
 			tally.No(d.From.ID, d.Err)
 			calls.Open--
 			callNext()
+			// A write has probably replaced the value, so the read must not wait long for a replica that has never replied.
+			if d.From.isHolder && !slices.ContainsFunc(sources, func(s Source) bool { return s.isHolder && !tally.HasReplied(s.ID) }) {
+				recheck = time.After(fanout.HedgeCap + rd.pool.LongestRoundTrip(found.Plan))
+			}
+		case <-recheck:
+			if rd.hasDropped(ctx, found.Plan, key, v, sources[0]) {
+				tally.MarkSilent(ids[:asked])
+				return nil, errors.Join(message.ErrReadAgain, undeliveredError(found, v, message.ShortfallCode(ctx), tally))
+			}
 		case <-timer.C:
 			if len(calls.Results) == 0 {
 				callNext()
@@ -72,6 +83,13 @@ func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v
 		}
 	}
 	return nil, errors.Join(message.ErrReadAgain, undeliveredError(found, v, message.ShortfallCode(ctx), tally))
+}
+
+// hasDropped reports whether a node no longer holds the version v. If it still does, its copy is damaged, and only another node
+// can deliver the value, however slowly.
+func (rd *Reader) hasDropped(ctx context.Context, p quorum.Plan, key kv.Key, v kv.Version, holder Source) bool {
+	reply, err := rd.fetchFrom(ctx, p, holder.ID, message.FetchRequest{Key: key, Fallback: holder.fallback})
+	return err == nil && !reply.Record.Holds(v.Dot)
 }
 
 // FetchValueFrom fetches the bytes of v from one source, and verifies their checksum.
@@ -133,7 +151,7 @@ func (res *Result) listSources(v kv.Version, self kv.NodeID) []Source {
 			continue
 		}
 		silent = slices.DeleteFunc(silent, func(id kv.NodeID) bool { return id == r.From })
-		switch s := (Source{r.From, r.From != r.Owner}); {
+		switch s := (Source{ID: r.From, fallback: r.From != r.Owner, isHolder: true}); {
 		case !r.Record.Holds(v.Dot):
 		case r.From == self:
 			list = slices.Insert(list, 0, s)

@@ -45,16 +45,31 @@ func (g Get) chooseExpiryTime(found *Result, clock *kv.Clock) kv.HLC {
 
 // writeBack sends the merged record to the replicas that returned stale ones. It waits until enough in-sync
 // replicas hold the record to satisfy g, in every active ring layout.
+//
+// A replica with a stalled disk still replies to reads, but stores nothing. So writeBack also turns to the replicas that the
+// read has left out. It does so immediately, because they usually have the record, and a read is cheaper than the store.
 func (rd *Reader) writeBack(ctx context.Context, g Get, found Result) error {
 	key, session := g.Key, g.Session
 	held, lacking := found.countHolders(g.requiredCount())
-	calls := fanout.NewCalls[kv.NodeID, struct{}](rd.pool, len(lacking))
+	unread := listUnread(held, lacking)
+	calls := fanout.NewCalls[kv.NodeID, struct{}](rd.pool, len(lacking)+len(unread))
 	for _, id := range lacking {
 		calls.Go(id, func() (struct{}, error) { return struct{}{}, rd.sendMerged(ctx, key, found, id, session) })
 	}
 	begun := time.Now()
 	defer func() { rd.pool.EndWait(ctx, fanout.FindLastAwaited(held), begun) }()
-	if err := fanout.AwaitTally(ctx, found.Plan, calls, held, lacking); err != nil {
+	if g.Hedge == message.HedgeOff { // like any read, it then calls further replicas only after an error or a long silence
+		patient, cancel := context.WithTimeout(ctx, fanout.ReplicaDelay(ctx, rd.pool.LongestRoundTrip(found.Plan)))
+		defer cancel()
+		if err := fanout.AwaitTally(patient, found.Plan, calls, held, nil); err != nil {
+			return err
+		}
+		unread = listUnread(held, lacking)
+	}
+	for _, id := range unread {
+		calls.Go(id, func() (struct{}, error) { return struct{}{}, rd.ensureHolder(ctx, g, found, id) })
+	}
+	if err := fanout.AwaitTally(ctx, found.Plan, calls, held, slices.Concat(lacking, unread)); err != nil {
 		return err
 	}
 	if held.Progress() == quorum.Reached {
@@ -67,6 +82,33 @@ func (rd *Reader) writeBack(ctx context.Context, g Get, found Result) error {
 		}
 	}
 	return err
+}
+
+// listUnread returns the replicas that have not replied to a read, and could help to complete held.
+func listUnread(held *quorum.Tally, lacking []kv.NodeID) (unread []kv.NodeID) {
+	for _, id := range held.Owners() {
+		if held.Wants(id) && !held.HasReplied(id) && !slices.Contains(lacking, id) {
+			unread = append(unread, id)
+		}
+	}
+	return unread
+}
+
+// ensureHolder reads a replica that is not part of found, and sends it the merged record if it lacks that. It returns nil if the
+// replica is in sync and holds the record. Newer writes in its reply are ignored, because they would need a write-back too.
+func (rd *Reader) ensureHolder(ctx context.Context, g Get, found Result, id kv.NodeID) error {
+	reply, err := rd.fetchFrom(ctx, found.Plan, id, message.FetchRequest{Key: g.Key, Session: g.chooseQuorumFetch()})
+	switch {
+	case err != nil:
+		return err
+	case !reply.InSync:
+		return quorum.ErrNotInSync
+	case !reply.Record.Covers(found.Merged):
+		return rd.sendMerged(ctx, g.Key, found, id, g.Session)
+	case reply.Proof != nil: // a majority may have held the record only since this reply
+		g.Session.Raise(reply.Proof.Clock)
+	}
+	return nil
 }
 
 // WriteBack is a record that a write must store on a majority before it goes on.
