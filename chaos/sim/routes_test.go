@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -46,6 +47,9 @@ const (
 	promptLatency = 100 * time.Millisecond
 	// failoverLatency is the most that a request may take if its key's home has just failed, as docs/guarantees.md promises.
 	failoverLatency = 500*time.Millisecond + promptLatency
+	// orderedLatency is the most that a write may take if its coordinator's disk has just stalled, and it is one of those that stay
+	// in the queue at first: see [isOrderedWrite].
+	orderedLatency = 200*time.Millisecond + promptLatency
 )
 
 // A routeCase is a sequence of requests on keys that no other case uses. Each request is written as its method and target,
@@ -161,18 +165,29 @@ func TestRoutesAvoidFaultyReplica(t *testing.T) {
 							m.disk.CommitTime.Store(int64(2 * faultTime))
 							defer m.disk.EndFaults()
 						}
-						if isHome := faulty == 0 && routeBuckets[name].Home; isHome {
-							s.runClients(early, failoverLatency)
-						} else {
-							s.runClients(early, promptLatency)
-						}
+						s.runClients(early, func(request string) time.Duration {
+							switch hasHomes := routeBuckets[name].Home; {
+							case hasHomes && faulty == 0:
+								return failoverLatency
+							case !hasHomes && fault == "disk" && isOrderedWrite(request):
+								return orderedLatency
+							}
+							return promptLatency
+						})
 						s.wait(settleTime)
-						s.runClients(late, promptLatency)
+						s.runClients(late, func(string) time.Duration { return promptLatency })
 					})
 				})
 			}
 		}
 	}
+}
+
+// isOrderedWrite reports whether the effect of a request depends on the replica that coordinates it. A brief stall must not move
+// such writes, because that replica's store runs them one after another.
+func isOrderedWrite(request string) bool {
+	return regexp.MustCompile(`^(POST|DELETE) /(counter|set|hash|zset|expire)/|^(PUT|DELETE) .*(If-|(exclusive|sloppy|items)=true)`).
+		MatchString(request)
 }
 
 // routeScene has four nodes that serve HTTP. All of its keys have the same three replicas.
@@ -264,7 +279,9 @@ func (s *routeScene) prepareClients(when string, entries []*machine) (clients []
 			})
 		}
 	}
-	s.runConcurrently(clients, func(c *routeClient) { s.sendAll(c, c.before, defaultTimeout) })
+	s.runConcurrently(clients, func(c *routeClient) {
+		s.sendAll(c, c.before, func(string) time.Duration { return defaultTimeout })
+	})
 	return clients
 }
 
@@ -277,8 +294,8 @@ func (s *routeScene) findKey(prefix string) string {
 	}
 }
 
-func (s *routeScene) runClients(clients []*routeClient, limit time.Duration) {
-	s.runConcurrently(clients, func(c *routeClient) { s.sendAll(c, c.requests, limit+c.patience) })
+func (s *routeScene) runClients(clients []*routeClient, limit func(request string) time.Duration) {
+	s.runConcurrently(clients, func(c *routeClient) { s.sendAll(c, c.requests, limit) })
 }
 
 // runConcurrently starts the clients at slightly different times, so that the Go scheduler does not decide their order.
@@ -293,8 +310,8 @@ func (s *routeScene) runConcurrently(clients []*routeClient, run func(*routeClie
 	_ = s.callCoordinator(s.replicas[0], func(context.Context, *coordinator.Coordinator) error { running.Wait(); return nil })
 }
 
-// sendAll sends requests in order. Each must succeed within limit.
-func (s *routeScene) sendAll(c *routeClient, requests []string, limit time.Duration) {
+// sendAll sends requests in order. Each must succeed within its limit.
+func (s *routeScene) sendAll(c *routeClient, requests []string, limit func(request string) time.Duration) {
 	near, far := net.Pipe()
 	defer near.Close()
 	c.server.ServeConn(loopbackConn{far}, httpd.DataPort, false)
@@ -304,7 +321,7 @@ func (s *routeScene) sendAll(c *routeClient, requests []string, limit time.Durat
 			s.t.Errorf("%s: %s failed after %v: %v", c.label, request, time.Since(begun), err)
 			return
 		}
-		if took := time.Since(begun); took > limit {
+		if took := time.Since(begun); took > limit(request)+c.patience {
 			s.t.Errorf("%s: %s took %v", c.label, request, took.Round(time.Millisecond))
 		}
 	}
