@@ -63,7 +63,7 @@ func bugs() []plantedBug {
 		cycleBugs(), hidingBugs(), loneWriteBugs(), decisionBugs(), hedgingBugs(),
 		earlyIDBugs(),
 		spaceBugs(), quotaBugs(), linkSetupBugs(),
-		slotBugs(),
+		slotBugs(), slowReplicaBugs(),
 		trackingBugs(),
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), collectionRaceBugs(), scheduleBugs(),
