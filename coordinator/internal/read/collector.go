@@ -92,9 +92,7 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	if q.Epoch != 0 {
 		rd.pool.DeferEarlierOwners(p, owners)
 	}
-	if q.Session == message.SessionQuorum {
-		rd.deferStalledSelf(owners)
-	}
+	rd.deferStalledSelf(q.Session, owners)
 	c := rd.acquireCollector(ctx)
 	asked := c.start(p, q, owners)
 	if suspect := rd.pool.Latencies.NoteSkipped(c.owners, asked, locality.Class); suspect != 0 && q.Hedge == message.HedgeAuto {

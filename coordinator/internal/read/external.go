@@ -26,6 +26,37 @@ type Source struct {
 	isHolder bool // it has replied with the value's version
 }
 
+// valueFetch tracks the sources of one large value, which are called one after another.
+type valueFetch struct {
+	*fanout.Calls[Source, []byte]
+
+	sources []Source
+	asked   []kv.NodeID
+	tally   *quorum.Tally
+	fetch   func(Source) ([]byte, error)
+	// recheck fires a while after every holder has failed. A write has then probably replaced the value, and the read must not wait
+	// for a replica that has never replied.
+	recheck <-chan time.Time
+}
+
+func (f *valueFetch) callNext() {
+	if len(f.asked) < len(f.sources) {
+		from := f.sources[len(f.asked)]
+		f.Go(from, func() ([]byte, error) { return f.fetch(from) })
+		f.asked = append(f.asked, from.ID)
+	}
+}
+
+// handleFailure calls the next source in place of one that has failed.
+func (f *valueFetch) handleFailure(from Source, err error, roundTrip time.Duration) {
+	f.tally.No(from.ID, err)
+	f.Open--
+	f.callNext()
+	if from.isHolder && !slices.ContainsFunc(f.sources, func(s Source) bool { return s.isHolder && !f.tally.HasReplied(s.ID) }) {
+		f.recheck = time.After(fanout.HedgeCap + roundTrip)
+	}
+}
+
 // fetchExternal fetches the bytes of v, a large value that is stored outside its record. It tries the next
 // source when one fails or is late, and never returns an older value in place of v.
 func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v kv.Version) ([]byte, error) {
@@ -36,53 +67,40 @@ func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v
 	for i, s := range sources {
 		ids[i] = s.ID
 	}
-	tally := quorum.NewTally(quorum.One, [][]kv.NodeID{ids})
-	calls, asked := fanout.NewCalls[Source, []byte](rd.pool, len(sources)), 0
-	callNext := func() {
-		if asked < len(sources) {
-			from := sources[asked]
-			calls.Go(from, func() ([]byte, error) { return rd.FetchValueFrom(ctx, found.Plan, key, v, from) })
-			asked++
-		}
+	f := valueFetch{
+		Calls: fanout.NewCalls[Source, []byte](rd.pool, len(sources)), sources: sources, tally: quorum.NewTally(quorum.One, [][]kv.NodeID{ids}),
+		fetch: func(from Source) ([]byte, error) { return rd.FetchValueFrom(ctx, found.Plan, key, v, from) },
 	}
 	delay := fanout.RescueDelay(ctx, rd.pool.RoundTripAcross())
 	timer := rd.pool.AcquireTimer(delay)
 	defer rd.pool.ReleaseTimer(timer)
-	var recheck <-chan time.Time
-	for callNext(); calls.Open > 0; {
+	f.callNext()
+	for isReplaced := false; f.Open > 0 && !isReplaced; {
 		select {
-		case d := <-calls.Results:
+		case d := <-f.Results:
 			if d.Err == nil {
 				return d.Value, nil
 			}
 			if stale := message.NewerView(found.Plan, d.Err); stale != nil {
 				return nil, stale
 			}
-			tally.No(d.From.ID, d.Err)
-			calls.Open--
-			callNext()
-			// A write has probably replaced the value, so the read must not wait long for a replica that has never replied.
-			if d.From.isHolder && !slices.ContainsFunc(sources, func(s Source) bool { return s.isHolder && !tally.HasReplied(s.ID) }) {
-				recheck = time.After(fanout.HedgeCap + rd.pool.LongestRoundTrip(found.Plan))
-			}
-		case <-recheck:
-			if rd.hasDropped(ctx, found.Plan, key, v, sources[0]) {
-				tally.MarkSilent(ids[:asked])
-				return nil, errors.Join(message.ErrReadAgain, undeliveredError(found, v, message.ShortfallCode(ctx), tally))
-			}
+			f.handleFailure(d.From, d.Err, rd.pool.LongestRoundTrip(found.Plan))
+		case <-f.recheck:
+			isReplaced = rd.hasDropped(ctx, found.Plan, key, v, sources[0])
 		case <-timer.C:
-			if len(calls.Results) == 0 {
-				callNext()
+			if len(f.Results) == 0 {
+				f.callNext()
 			}
 			timer.Reset(delay)
 		case <-ctx.Done():
-			if len(calls.Results) == 0 {
-				tally.MarkSilent(ids[:asked])
-				return nil, undeliveredError(found, v, kv.CodeTimeout, tally)
+			if len(f.Results) == 0 {
+				f.tally.MarkSilent(f.asked)
+				return nil, undeliveredError(found, v, kv.CodeTimeout, f.tally)
 			}
 		}
 	}
-	return nil, errors.Join(message.ErrReadAgain, undeliveredError(found, v, message.ShortfallCode(ctx), tally))
+	f.tally.MarkSilent(f.asked)
+	return nil, errors.Join(message.ErrReadAgain, undeliveredError(found, v, message.ShortfallCode(ctx), f.tally))
 }
 
 // hasDropped reports whether a node no longer holds the version v. If it still does, its copy is damaged, and only another node

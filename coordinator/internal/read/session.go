@@ -64,11 +64,11 @@ func (g Get) chooseQuorumFetch() message.SessionFetch {
 	return message.SessionQuorum
 }
 
-// deferStalledSelf moves this node to the end of the order of a read, if its disk is stalled. A replica syncs its disk before it
-// replies to a session's quorum read. Other slow replicas lose their place by their latency, but this node always comes first,
+// deferStalledSelf moves this node to the end of the order of a session's quorum read, if its disk is stalled. A replica syncs its
+// disk before it replies to such a read. Other slow replicas lose their place by their latency, but this node always comes first,
 // so every read would need a hedge, and the budget for hedges would run out.
-func (rd *Reader) deferStalledSelf(order []kv.NodeID) {
-	if len(order) > 0 && order[0] == rd.pool.Self && rd.pool.StoreStall() >= fanout.HedgeCap {
+func (rd *Reader) deferStalledSelf(fetch message.SessionFetch, order []kv.NodeID) {
+	if fetch == message.SessionQuorum && slices.Index(order, rd.pool.Self) == 0 && rd.pool.StoreStall() >= fanout.HedgeCap {
 		copy(order, order[1:])
 		order[len(order)-1] = rd.pool.Self
 	}
