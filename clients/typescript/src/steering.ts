@@ -152,7 +152,7 @@ export class Steering {
    * Makes an attempt with `send`. If its node stays silent, `retry` makes the remaining attempts beside it, so the write IDs must already
    * be fixed. The first conclusive result aborts the other branch.
    */
-  async race<T>(
+  async race<T extends { readonly refusesId: boolean }>(
     endpoint: Endpoint, history: History, signal: AbortSignal | undefined,
     send: (signal?: AbortSignal, monitor?: Monitor) => Promise<T>, retry: (signal: AbortSignal, isHedge: boolean) => Promise<T>,
   ): Promise<T> {
@@ -174,7 +174,7 @@ export class Steering {
       return await Promise.race([
         // The refusal of a write decides nothing, because the retry may be its cause.
         first.catch((error: StarlingError) => (isRead && isConclusive(error) ? first : rest)),
-        rest.catch((error: StarlingError) => (isConclusive(error) ? rest : first.catch(() => rest))),
+        rest.then((reply) => !reply.refusesId, isConclusive).then((isFinal) => (isFinal ? rest : first.catch(() => rest))),
       ]);
     } finally {
       if (isOvertaken) scope.abort();

@@ -83,6 +83,12 @@ export class Reply {
     return parsed;
   }
 
+  /** Whether a batch has refused the ID of one of its writes. The batch as a whole succeeds even then. */
+  get refusesId(): boolean {
+    if (this.call.request.write !== "body") return false;
+    return this.json<{ answers?: { error?: { code?: string } }[] }>().answers?.some((a) => a.error?.code === "write_id_expired") ?? false;
+  }
+
   /** Returns the error for a response that reports success, but cannot have come from a node. */
   reject(problem: string): StarlingError {
     const message = `the response of ${this.endpoint.url} ${problem}: check that the address leads to Starling`;

@@ -231,6 +231,15 @@ test("the results of two concurrent attempts", async (t) => {
   }
 });
 
+test("a batch waits for its first attempt if a busy key refuses the retry", async (t) => {
+  const c = startCluster(t);
+  await c.warmUp();
+  const answer = (fields: object) => () => Response.json({ answers: [fields] });
+  Object.assign(c.nodes, { a: delay(3000, answer({ status: 204 })), b: answer({ status: 409, error: { code: "write_id_expired" } }) });
+  const [result] = await c.run(c.client.batch([{ op: "put", bucket: "b", key: "k", value: "v" }]));
+  assert.deepEqual([result.error, c.takeNodes().slice(0, 2)], [undefined, "ab"]);
+});
+
 test("a write whose retry is refused gets no new ID, although attempts are left", async (t) => {
   const c = startCluster(t);
   await c.warmUp();
