@@ -93,11 +93,11 @@ func refusesAllIDs(requests []BatchRequest, results []BatchResult) bool {
 	return true
 }
 
-// refusesAnyID reports whether the response to a batch refuses one of its writes because of the ID.
-func refusesAnyID(res response) bool {
+// refusesAnyWrite reports whether the response to a batch refuses a write because of its ID or its condition.
+func refusesAnyWrite(res response) bool {
 	var body batchResponseJSON
 	return json.Unmarshal(res.body, &body) == nil && slices.ContainsFunc(body.Answers, func(a batchResultJSON) bool {
-		return a.Error != nil && a.Error.Code == kv.CodeWriteIDExpired
+		return a.Error != nil && (a.Error.Code == kv.CodeWriteIDExpired || a.Error.Code == kv.CodePrecondition)
 	})
 }
 

@@ -81,11 +81,20 @@ type attemptLog struct {
 	attempts int
 	sent     int // the attempts that may have reached a node
 	tried    visits
-	outcome  kv.Outcome
+	outcome  kv.Outcome // of the attempts that have ended
 	last     error
 	endpoint string // the endpoint of the last attempt
 
-	needsNewID bool // whether the next attempt generates a write ID
+	needsNewID    bool // whether the next attempt generates a write ID
+	isOverlapping bool // whether an earlier attempt at the write is still open
+}
+
+// sumOutcome returns the outcome of all attempts so far.
+func (r *attemptLog) sumOutcome() kv.Outcome {
+	if r.isOverlapping {
+		return kv.Unknown
+	}
+	return r.outcome
 }
 
 func (r *attemptLog) clone() attemptLog {
@@ -102,28 +111,28 @@ func (c *Client) do(ctx context.Context, req request) (response, error) {
 		return response{}, run.toError(req, err)
 	}
 	req.pinSessionToken(ctx)
-	return c.makeAttempts(ctx, req, run)
+	return c.makeAttempts(ctx, req, &run)
 }
 
 // makeAttempts makes the attempts at req that follow those in run.
-func (c *Client) makeAttempts(ctx context.Context, req request, run attemptLog) (response, error) {
+func (c *Client) makeAttempts(ctx context.Context, req request, run *attemptLog) (response, error) {
 	for {
 		c.probeSilentEndpoints()
 		e, wait := c.pool.pick(c.cfg.Now(), run.tried)
 		if err := c.sleep(ctx, max(wait, c.backoffDelay(run))); err != nil {
 			return response{}, run.toError(req, run.abortError(err))
 		}
-		r, isFinal := c.makeAttempt(ctx, e, &req, &run)
+		r, isFinal := c.makeAttempt(ctx, e, &req, run)
 		res, err := r.res, r.err
 		if isFinal {
 			return res, err
 		}
 		if err == nil {
-			res.inDoubt, res.writeID = res.inDoubt || run.outcome == kv.Unknown, req.writeID
+			res.inDoubt, res.writeID = res.inDoubt || run.sumOutcome() == kv.Unknown, req.writeID
 			return res, nil
 		}
 		run.recordFailure(req, e, res.status, err, c.cfg.Now())
-		if c.noteRefusedID(req, req.writeID, err) && run.outcome == kv.NotApplied {
+		if c.noteRefusedID(req, req.writeID, err) && run.sumOutcome() == kv.NotApplied {
 			run.needsNewID = true
 		}
 		mayRetry := run.needsNewID || isRetryable(req.isWrite(), res.status, err)
@@ -257,7 +266,7 @@ func (c *Client) roundTrip(ctx context.Context, u *url.URL, req request) (respon
 
 // backoffDelay returns the delay before the next attempt. There is none before the first attempt, and none
 // after a failed dial or a silent node if a healthy endpoint is still untried.
-func (c *Client) backoffDelay(run attemptLog) time.Duration {
+func (c *Client) backoffDelay(run *attemptLog) time.Duration {
 	isUnreached := isDialError(run.last) || errors.Is(run.last, errSilent)
 	if run.attempts == 0 || isUnreached && c.pool.hasUntried(c.cfg.Now(), run.tried, nil) {
 		return 0
@@ -305,11 +314,20 @@ func (r *attemptLog) recordFailure(req request, e *endpoint, status int, err err
 	if !req.isWrite() {
 		return
 	}
+	if errors.Is(err, errSilent) {
+		r.isOverlapping = true
+		return
+	}
+	r.addOutcome(attemptOutcome(status, err), err)
+}
+
+// addOutcome counts the outcome of an attempt that has ended, and makes the node's error in err report that of all attempts.
+func (r *attemptLog) addOutcome(outcome kv.Outcome, err error) {
 	if r.outcome != kv.Unknown {
-		r.outcome = attemptOutcome(status, err)
+		r.outcome = outcome
 	}
 	if nodeErr := kvError(err); nodeErr != nil {
-		nodeErr.Outcome = r.outcome
+		nodeErr.Outcome = r.sumOutcome()
 	}
 }
 
@@ -328,7 +346,7 @@ func (r *attemptLog) toError(req request, err error) error {
 	}
 	return &Error{
 		Op: req.op, Key: req.key, Attempts: r.attempts, Endpoint: r.endpoint,
-		Outcome: r.outcome, WriteID: req.writeID, Err: err,
+		Outcome: r.sumOutcome(), WriteID: req.writeID, Err: err,
 	}
 }
 

@@ -225,7 +225,7 @@ const ms = time.Millisecond
 func TestJitterTakesUpToHalf(t *testing.T) {
 	c := newTestClient(t, Config{}, "http://a")
 	for range 1000 {
-		if wait := c.backoffDelay(attemptLog{attempts: 3}); wait <= 100*ms || wait > 200*ms {
+		if wait := c.backoffDelay(&attemptLog{attempts: 3}); wait <= 100*ms || wait > 200*ms {
 			t.Fatalf("wait %v, want within (100ms, 200ms]", wait)
 		}
 	}

@@ -6,8 +6,6 @@ import (
 	"net/http"
 	"sync"
 	"time"
-
-	"github.com/starling-kv/starling/kv"
 )
 
 // This file keeps a silent node from delaying the client's callers, by the rules under "Silent nodes" in docs/retries.md.
@@ -178,19 +176,20 @@ type result struct {
 	err error
 }
 
-// isConclusive reports whether no other attempt could have a better result.
+// isConclusive reports whether the request's other attempt no longer matters. The refusal of a write decides nothing, because that
+// attempt may still be applied.
 func (r result) isConclusive(req *request) bool {
 	if r.err == nil {
-		return req.encodeBody == nil || !refusesAnyID(r.res)
+		return req.encodeBody == nil || !refusesAnyWrite(r.res)
 	}
 	isRefused := r.res.status >= http.StatusBadRequest && r.res.status < http.StatusInternalServerError
-	return isRefused && r.res.status != http.StatusTooManyRequests && CodeOf(r.err) != kv.CodeWriteIDExpired
+	return !req.isWrite() && isRefused && r.res.status != http.StatusTooManyRequests
 }
 
 // tryWithBackup sends req to e. If e stays silent, the request's remaining attempts start beside this one, as its backup. isFinal then
 // says that the result is that of the whole request.
 //
-// The first attempt stays open, because a busy key refuses a retry, but still accepts a first attempt that a short pause has delayed.
+// The first attempt stays open. After a short pause it may succeed where the retry is refused, or show that nothing was applied.
 func (c *Client) tryWithBackup(ctx context.Context, e *endpoint, req request, run *attemptLog) (r result, isFinal bool) {
 	if !c.mayBackUp(ctx, &req, run) {
 		r.res, r.err = c.tryEndpoint(ctx, e, req)
@@ -201,15 +200,15 @@ func (c *Client) tryWithBackup(ctx context.Context, e *endpoint, req request, ru
 	backupCtx, endBackup := context.WithCancel(ctx)
 	defer endBackup()
 	var backup *result
+	var backupRun attemptLog
 	finish := c.runWhenSilent(req.flight, run.tried, func(isHedge bool) {
-		backup = c.makeBackupAttempts(backupCtx, e, req, run.clone(), isHedge)
-		if backup.isConclusive(&req) {
+		backupRun = run.clone()
+		if backup = c.makeBackupAttempts(backupCtx, e, req, &backupRun, isHedge); backup.isConclusive(&req) {
 			endFirst()
 		}
 	})
 	r.res, r.err = c.tryEndpoint(firstCtx, e, req)
-	// A write's failure decides nothing, because the backup may be applied.
-	isDecided := r.err == nil || (!req.isWrite() && r.isConclusive(&req))
+	isDecided := r.err == nil || r.isConclusive(&req)
 	if isDecided {
 		endBackup()
 	}
@@ -217,6 +216,11 @@ func (c *Client) tryWithBackup(ctx context.Context, e *endpoint, req request, ru
 	if backup == nil || isDecided {
 		r.res.inDoubt = backup != nil && req.isWrite()
 		return r, false
+	}
+	if failed, ok := errors.AsType[*Error](backup.err); ok && req.isWrite() {
+		run.addOutcome(backupRun.outcome, nil)
+		run.addOutcome(attemptOutcome(r.res.status, r.err), failed)
+		failed.Outcome = run.sumOutcome()
 	}
 	return *backup, true
 }
@@ -228,7 +232,7 @@ func (c *Client) mayBackUp(ctx context.Context, req *request, run *attemptLog) b
 }
 
 // makeBackupAttempts continues a request as if its attempt at e had timed out.
-func (c *Client) makeBackupAttempts(ctx context.Context, e *endpoint, req request, run attemptLog, isHedge bool) *result {
+func (c *Client) makeBackupAttempts(ctx context.Context, e *endpoint, req request, run *attemptLog, isHedge bool) *result {
 	req.header = req.header.Clone()
 	run.recordFailure(req, e, 0, errSilent, c.cfg.Now())
 	if !isHedge {

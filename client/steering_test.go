@@ -192,12 +192,15 @@ func TestOverlappingAttemptsAtAWrite(t *testing.T) {
 		first, retry step
 		retryTakes   time.Duration
 		code         kv.Code
+		outcome      kv.Outcome
 	}{
-		"a busy key refuses the retry":           {retry: expired},
-		"the first attempt is quicker":           {retryTakes: forever},
-		"the retry succeeds after a refusal":     {first: refused, retryTakes: 3 * time.Second / 2},
-		"both are refused":                       {first: expired, retry: expired, code: kv.CodeWriteIDExpired},
-		"the retry's refusal ends the first one": {retry: refused, code: kv.CodePrecondition},
+		"a busy key refuses the retry":       {retry: expired},
+		"the first attempt is quicker":       {retryTakes: forever},
+		"the retry succeeds after a refusal": {first: refused, retryTakes: 3 * time.Second / 2},
+		"the first succeeds after a refusal": {retry: refused},
+		"both are refused":                   {first: refused, retry: refused, code: kv.CodePrecondition, outcome: kv.NotApplied},
+		"the first may be applied":           {first: step{status: 504}, retry: refused, code: kv.CodePrecondition, outcome: kv.Unknown},
+		"the retry may be applied":           {first: refused, retry: step{status: 504}, code: kv.CodeTimeout, outcome: kv.Unknown},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -209,7 +212,7 @@ func TestOverlappingAttemptsAtAWrite(t *testing.T) {
 					return tt.retryTakes, tt.retry
 				})
 				err := putKey(t.Context(), c)
-				if CodeOf(err) != tt.code || (err == nil) != (tt.code == "") || (err != nil && OutcomeOf(err) != kv.Unknown) {
+				if CodeOf(err) != tt.code || (err == nil) != (tt.code == "") || (err != nil && OutcomeOf(err) != tt.outcome) {
 					t.Errorf("the write returned %v", err)
 				}
 				if sent := g.change(nil); countSent(sent, "b", "/kv")+countSent(sent, "c", "/kv") != 1 {

@@ -240,7 +240,7 @@ func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Va
 		if CodeOf(err) != kv.CodePrecondition || OutcomeOf(err) != kv.NotApplied || round == maxUpdateRounds {
 			return done, err
 		}
-		if err := c.sleep(ctx, c.backoffDelay(attemptLog{attempts: round})); err != nil {
+		if err := c.sleep(ctx, c.backoffDelay(&attemptLog{attempts: round})); err != nil {
 			return Written{}, &Error{Op: "put", Key: key, Outcome: kv.NotApplied, Err: err}
 		}
 	}

@@ -159,8 +159,8 @@ class Steering:
         endpoint.next_probe = began + _PROBE_INTERVAL
 
 
-def is_conclusive(error: BaseException | None) -> bool:
-    """Report whether no other attempt could end better. A busy key refuses a retry, but may still accept the first attempt."""
+def is_conclusive(error: BaseException, is_read: bool) -> bool:
+    """Report whether the request's other attempt no longer matters."""
     if not isinstance(error, StarlingError):
         return True
-    return 400 <= (error.status or 0) < 500 and not error.retryable and error.code != "write_id_expired"
+    return is_read and 400 <= (error.status or 0) < 500 and not error.retryable

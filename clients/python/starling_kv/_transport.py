@@ -80,8 +80,10 @@ class Call:
     attempts: int = 0
     sent: int = 0
     """The number of attempts that may have reached a node."""
-    in_doubt: bool = False
+    may_be_applied: bool = False
     """Once an attempt may have been applied, the outcome stays unknown, whatever later attempts report."""
+    is_overlapping: bool = False
+    """Whether another attempt is still open."""
     has_renewed_token: bool = False
     write_id: str | None = None
     session: SessionToken | None = None
@@ -94,6 +96,10 @@ class Call:
     def is_read(self) -> bool:
         """Whether the request changes nothing. Bucket properties are changed by PUT and DELETE without a write ID."""
         return not self.write and self.method in ("GET", "POST")
+
+    @property
+    def in_doubt(self) -> bool:
+        return self.may_be_applied or self.is_overlapping
 
     @property
     def time_limit(self) -> float:
@@ -111,6 +117,11 @@ class Call:
     def is_long_write(self) -> bool:
         """Deleting a large collection is slow on a healthy node too, and a retry would not count the items that are gone."""
         return not self.is_read and self.time_limit >= LONG_TIMEOUT
+
+    def may_have_condition(self) -> bool:
+        """Only the first attempt at such a write can show that a refused retry has left nothing behind."""
+        is_batch = self.write is not None and self.path == "batch"
+        return is_batch or any(self.options.get(name) for name in ("if_match", "if_none_match", "exclusive"))
 
     def encode_body(self) -> bytes:
         """Return the body. The first call fixes it, with the write IDs in it, for all attempts."""
@@ -130,7 +141,7 @@ class Call:
 
     def record_failure(self, error: StarlingError) -> StarlingError:
         """Record the error of one attempt, and make it describe the whole request."""
-        self.in_doubt |= error.outcome == "unknown"
+        self.may_be_applied |= error.outcome == "unknown"
         error.outcome = None if not self.write else "unknown" if self.in_doubt else "not_applied"
         if not error.attempts:  # The last error of a backup is recorded twice: see Transport._race.
             error.message = f"{self.method} /{self.path}: {error.message}"
@@ -217,11 +228,10 @@ class Reply:
             fields = {"code": "bad_response", "message": f"status {self.status}: {text}"}
         return parse_error(self.status, fields, self.call.write is not None)
 
-    def find_refused_id(self) -> StarlingError | None:
-        """Return the error of a write in a batch whose ID was refused. The batch as a whole succeeds even then."""
+    def refuses_write(self) -> bool:
+        """Report whether a batch has refused a write because of its ID or its condition. The batch as a whole succeeds even then."""
         answers = self.find_json().get("answers", []) if self.call.write == "body" else []
-        errors = (parse_error(answer["status"], answer["error"], True) for answer in answers if "error" in answer)
-        return next((error for error in errors if error.code == "write_id_expired"), None)
+        return any(answer.get("error", {}).get("code") in ("write_id_expired", "precondition") for answer in answers)
 
 
 class Transport:
@@ -317,36 +327,44 @@ class Transport:
         if monitor.latency and self._pool.has_choice() and call.attempts < self.attempts and call.may_leave_early():
             if self._can_race:
                 return (yield from self._race(monitor, call, self._deliver(monitor, call, token, limit)))
-            if not call.is_long_write():
+            if not call.is_long_write() and not call.may_have_condition():
                 limit = self._steering.shorten_limit(monitor, call.tried, limit)
         return (yield from self._deliver(monitor, call, token, limit))
 
     def _race(self, monitor: Monitor, call: Call, attempt: Steps[Reply]) -> Steps[Reply]:
         """Run an attempt, and start the remaining ones beside it if its node stays silent. The write IDs must be fixed by now."""
         sent = call.sent + 1  # The pending attempt counts as sent, even if it later fails to connect.
+        was_overlapping = call.is_overlapping
         backup: Call | None = None
+        is_first_refused = False
 
         def back_up() -> Steps[Reply]:
             nonlocal backup
             may_hedge = call.is_read and call.attempts == 1 and call.options.get("hedge") != "off"
             yield from self._steering.await_silence(monitor, call.tried, may_hedge, call.is_long_write())
             log.info("retrying %s /%s, because %s is silent", call.method, call.path, monitor.endpoint.url)
-            call.in_doubt = True
+            call.is_overlapping = True
             backup = replace(call, sent=sent)
             return (yield from self._send_attempts(backup))
 
         def is_final(outcome: Reply | BaseException, is_first: bool) -> bool:
-            if not is_first:
-                return is_conclusive(outcome.find_refused_id() if isinstance(outcome, Reply) else outcome)
-            # The failure of a write decides nothing, because its backup may be applied.
-            return not backup or isinstance(outcome, Reply) or (call.is_read and is_conclusive(outcome))
+            nonlocal is_first_refused
+            if isinstance(outcome, Reply):
+                return is_first or not outcome.refuses_write()
+            is_first_refused |= is_first and isinstance(outcome, StarlingError) and outcome.outcome == "not_applied"
+            # The failure of a write decides nothing, because the other attempt may be applied.
+            return not backup or is_conclusive(outcome, call.is_read)
 
         try:
             reply: Reply = yield Race(attempt, back_up(), is_final)
-            return reply
+        except StarlingError as error:
+            if backup and is_first_refused and not backup.may_be_applied:
+                call.is_overlapping, error.outcome = was_overlapping, "not_applied"
+            raise
         finally:
             if backup:
                 call.attempts, call.sent = backup.attempts, backup.sent
+        return reply
 
     def _deliver(self, monitor: Monitor, call: Call, token: str, limit: float) -> Steps[Reply]:
         """Send an attempt to the monitor's endpoint, and raise the error in its response."""

@@ -171,7 +171,7 @@ class AsyncSteeringTest(MockCluster):
 
     @in_virtual_time
     async def test_refused_retry_waits_for_the_first_attempt(self) -> None:
-        for status, code in (409, "write_id_expired"), (507, "disk_full"), (503, "overloaded"):
+        for status, code in (409, "write_id_expired"), (412, "precondition"), (507, "disk_full"), (503, "overloaded"):
             self.latency["a"], self.replies = 0.001, {}
             await self.connect(attempts=2)
             self.latency["a"], self.replies["b"] = 3, mock.Mock(return_value=failure(status, code))
@@ -187,6 +187,15 @@ class AsyncSteeringTest(MockCluster):
         self.assertIsNone(result.error)
         first, second = (json.loads(r.request.content) for r in self.find("/v1/batch"))
         self.assertEqual(first, second)
+
+    @in_virtual_time
+    async def test_write_is_not_applied_if_both_attempts_are_refused(self) -> None:
+        await self.connect()
+        self.latency["a"] = 3
+        self.replies["a"] = self.replies["b"] = lambda _: failure(412, "precondition")
+        with self.assertRaises(StarlingError) as caught:
+            await self.put()
+        self.assertEqual((caught.exception.outcome, self.list_nodes()), ("not_applied", "ab"))
 
     @in_virtual_time
     async def test_overtaken_write_gets_no_new_id_and_an_unknown_outcome(self) -> None:
@@ -340,6 +349,12 @@ class SyncSteeringTest(MockCluster):
         self.connect()
         self.latency["a"] = 30
         self.bucket.set("k").delete()
+        self.assertEqual(self.list_nodes("/"), "a")
+
+    def test_conditional_write_stays_at_its_node(self) -> None:
+        self.connect()
+        self.latency["a"] = 5
+        self.bucket.put("k", "v", exclusive=True)
         self.assertEqual(self.list_nodes("/"), "a")
 
     def test_steering_can_be_turned_off(self) -> None:

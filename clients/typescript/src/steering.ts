@@ -152,7 +152,7 @@ export class Steering {
    * Makes an attempt with `send`. If its node stays silent, `retry` makes the remaining attempts beside it, so the write IDs must already
    * be fixed. The first conclusive result aborts the other branch.
    */
-  async race<T extends { readonly refusesId: boolean }>(
+  async race<T extends { readonly refusesWrite: boolean }>(
     endpoint: Endpoint, history: History, signal: AbortSignal | undefined,
     send: (signal?: AbortSignal, monitor?: Monitor) => Promise<T>, retry: (signal: AbortSignal, isHedge: boolean) => Promise<T>,
   ): Promise<T> {
@@ -171,10 +171,11 @@ export class Steering {
       isOvertaken = await this.#awaitSilence(first, history, () => this.#claimRetry(monitor, latency, history, traits));
       if (!isOvertaken) return await first;
       const rest = retry(scope.signal, monitor.quietTime < latency.retryDelay);
+      // The refusal of a write decides nothing, because the other attempt may still be applied.
+      const endsRead = (error: StarlingError) => Boolean(isRead) && isConclusive(error);
       return await Promise.race([
-        // The refusal of a write decides nothing, because the retry may be its cause.
-        first.catch((error: StarlingError) => (isRead && isConclusive(error) ? first : rest)),
-        rest.then((reply) => !reply.refusesId, isConclusive).then((isFinal) => (isFinal ? rest : first.catch(() => rest))),
+        first.catch((error: StarlingError) => (endsRead(error) ? first : rest)),
+        rest.then((reply) => !reply.refusesWrite, endsRead).then((isFinal) => (isFinal ? rest : first.catch(() => rest))),
       ]);
     } finally {
       if (isOvertaken) scope.abort();
@@ -230,7 +231,7 @@ export class Steering {
   }
 }
 
-/** Reports whether another node would refuse the request too. A busy key refuses a retry, but may still accept the first attempt. */
-function isConclusive({ retryable, status = 0, code }: StarlingError): boolean {
-  return !retryable && status < 500 && code !== "write_id_expired";
+/** Reports whether another node would refuse the request too. */
+function isConclusive({ retryable, status = 0 }: StarlingError): boolean {
+  return !retryable && status < 500;
 }

@@ -83,10 +83,11 @@ export class Reply {
     return parsed;
   }
 
-  /** Whether a batch has refused the ID of one of its writes. The batch as a whole succeeds even then. */
-  get refusesId(): boolean {
+  /** Whether a batch has refused a write because of its ID or its condition. The batch as a whole succeeds even then. */
+  get refusesWrite(): boolean {
     if (this.call.request.write !== "body") return false;
-    return this.json<{ answers?: { error?: { code?: string } }[] }>().answers?.some((a) => a.error?.code === "write_id_expired") ?? false;
+    const { answers = [] } = this.json<{ answers?: { error?: { code?: string } }[] }>();
+    return answers.some(({ error }) => error?.code === "write_id_expired" || error?.code === "precondition");
   }
 
   /** Returns the error for a response that reports success, but cannot have come from a node. */
@@ -109,8 +110,6 @@ class Call implements History {
   attempts = 0;
   /** The number of attempts that may have reached a node. */
   sent: number;
-  /** Once an attempt may have been applied, the outcome stays unknown, whatever later attempts report. */
-  inDoubt = false;
   /** The access token that has replaced a rejected one. Its own rejection is final. */
   renewedToken?: string;
   writeId?: string;
@@ -119,12 +118,19 @@ class Call implements History {
   /** All attempts of a write send this token. A newer one may cover data that is newer than the write ID, and fail the retry. */
   readonly sessionToken?: string;
   #body?: Uint8Array;
-  #isOvertaken = false;
+  /** Once an attempt may have been applied, the outcome stays unknown, whatever later attempts report. */
+  #mayBeApplied = false;
+  /** The number of attempts that later ones have overtaken, unless a node has refused them since. */
+  #overtaken = 0;
 
   constructor(readonly request: Request) {
     this.sent = request.sent ?? 0;
     this.writeId = request.write ? request.options.writeId : undefined;
     this.sessionToken = request.write && (request.sessionToken ?? request.session?.token);
+  }
+
+  get inDoubt(): boolean {
+    return this.#mayBeApplied || this.#overtaken > 0;
   }
 
   /** Whether the client has generated the write IDs. The caller's own may have been sent before, so its attempts cannot be numbered. */
@@ -154,13 +160,23 @@ class Call implements History {
 
   /** Frees the number of an attempt that no node has accepted, unless a concurrent attempt may have taken the next one. */
   noteUnsent(): void {
-    if (!this.#isOvertaken) this.sent--;
+    if (this.#overtaken === 0) this.sent--;
   }
 
   /** Records that the next attempt starts while the one at this endpoint is pending, and may still be applied. */
   recordOvertaken({ url }: Endpoint): StarlingError {
-    this.#isOvertaken = true;
-    return this.recordFailure(new StarlingError("unreachable", `${url}: no response yet`, { outcome: "unknown", retryable: true }));
+    this.#overtaken++;
+    return this.recordFailure(new StarlingError("unreachable", `${url}: no response yet`, { retryable: true }));
+  }
+
+  /** Records how an overtaken attempt has failed, and corrects the outcome in the error of the later attempts. */
+  settleOvertaken(failure: unknown, last: unknown): void {
+    if (!(failure instanceof StarlingError && last instanceof StarlingError) || failure.outcome !== "not_applied") return;
+    if (inBrowser && (failure.status ?? 0) >= 500) return;
+    this.#overtaken--;
+    if (this.inDoubt || last.outcome !== "unknown") return;
+    last.outcome = "not_applied";
+    last.message = last.message.replace(/unknown$/, last.outcome);
   }
 
   /** Only the refusal of a first attempt casts doubt on the clock, because a busy key also refuses retries whose time is right. */
@@ -178,7 +194,7 @@ class Call implements History {
 
   /** Records the error of one attempt, and makes it describe the whole request. */
   recordFailure(error: StarlingError): StarlingError {
-    this.inDoubt ||= error.outcome === "unknown" || (inBrowser && (error.status ?? 0) >= 500);
+    this.#mayBeApplied ||= error.outcome === "unknown" || (inBrowser && (error.status ?? 0) >= 500);
     error.outcome = this.request.write && (this.inDoubt ? "unknown" : "not_applied");
     error.message = `${this.request.method} ${this.request.path}: ${error.message}${error.outcome ? `; outcome ${error.outcome}` : ""}`;
     return Object.assign(error, { attempts: this.attempts, writeId: this.writeId, context: this.request.headers?.[CONTEXT] });
@@ -252,11 +268,19 @@ export class HttpTransport implements Transport {
     if (isFragilePath(call.request.path)) await this.#checkPaths(endpoint, call, signal);
     if (write === "header") call.writeId ??= this.clock.createWriteId();
     const limit = (options.timeout ?? DEFAULT_TIMEOUT) + GRACE;
-    const send = (signal?: AbortSignal, monitor?: Monitor) => this.#sendAuthorized(endpoint, call, { token, limit, signal, monitor });
-    return this.#steering.race(endpoint, call, signal, send, (signal, isHedge) => {
+    let first: Promise<Reply>;
+    let isOvertaken = false;
+    const send = (signal?: AbortSignal, monitor?: Monitor) =>
+      (first = this.#sendAuthorized(endpoint, call, { token, limit, signal, monitor }));
+    const retry = (signal: AbortSignal, isHedge: boolean) => {
+      isOvertaken = true;
       const error = call.recordOvertaken(endpoint);
       if (!isHedge) this.onRetry(error);
       return this.#makeAttempts(call, signal);
+    };
+    return this.#steering.race(endpoint, call, signal, send, retry).catch(async (last: unknown) => {
+      if (isOvertaken && write) await first.catch((failure: unknown) => call.settleOvertaken(failure, last));
+      throw last;
     });
   }
 

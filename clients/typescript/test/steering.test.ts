@@ -210,8 +210,9 @@ test("the results of two concurrent attempts", async (t) => {
   const cases: [name: string, op: "read" | "write", a: Handler, b: Handler, result: string][] = [
     ["the first succeeds", "write", delay(1500), hang, "ok at 1500"],
     ["a busy key refuses the retry", "write", delay(1500), expired, "ok at 1500"],
-    ["a busy key refuses both", "write", delay(1500, expired), expired, "write_id_expired unknown at 1500"],
-    ["the retry is refused", "write", hang, refused, "precondition unknown at 1000"],
+    ["both are refused", "write", delay(1500, refused), refused, "precondition not_applied at 1500"],
+    ["only the retry is refused", "write", delay(1500), refused, "ok at 1500"],
+    ["the retry is refused, and the first stays silent", "write", hang, refused, "precondition unknown at 10000"],
     ["the first is refused", "write", delay(1500, refused), delay(1000), "ok at 2000"],
     ["the hedge fails", "read", delay(50), refuse, "ok at 50"],
     ["the first read is refused", "read", delay(50, refused), hang, "precondition undefined at 50"],
@@ -243,7 +244,7 @@ test("a batch waits for its first attempt if a busy key refuses the retry", asyn
 test("a write whose retry is refused gets no new ID, although attempts are left", async (t) => {
   const c = startCluster(t);
   await c.warmUp();
-  Object.assign(c.nodes, { a: delay(5000, refuse), b: () => failure(409, "write_id_expired") });
+  Object.assign(c.nodes, { a: hang, b: () => failure(409, "write_id_expired") });
   await assert.rejects(c.run(c.bucket.counter("k").add(1)), { code: "write_id_expired", outcome: "unknown", attempts: 2 });
 });
 
