@@ -50,10 +50,10 @@ The fault pause suspends one node for --stall, again and again. The fault disk
 holds up the I/O of that node's disk in the same way, and kill ends the node with
 SIGKILL. In etcd, each fault hits the leader in one run and a follower in another.
 
-The stores starling-all and etcd-all show what an application sees: one client is
-given all nodes, including the faulty one. The stores starling and etcd get no
-requests on a node that is paused or killed. The store client is Starling through
-a Go client that is given only the address of the faulty node.
+The stores "starling-all" and "etcd-all" show what an application sees: one client
+is given all nodes, including the faulty one. The stores "starling" and "etcd" get
+no requests on a node that is paused or killed. The store "client" is Starling
+through a Go client that is given only the address of the faulty node.
 
 etcd is skipped if it is not installed, and the fault disk without Linux, root
 and bindfs. To install both on Debian: apt-get install etcd-server bindfs
