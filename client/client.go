@@ -129,11 +129,11 @@ func New(endpoints []string, c Config) (*Client, error) {
 		c.Transport = newTransport(d)
 	}
 	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	closing, cancel := context.WithCancel(context.Background())
 	cl := &Client{
 		cfg: c, pool: newPool(given), dialer: d, scheme: scheme, token: token, clock: writeclock.New(c.Now),
-		http: &http.Client{Transport: c.Transport, CheckRedirect: noRedirect},
+		http: &http.Client{Transport: c.Transport, CheckRedirect: noRedirect}, prober: prober{closing: closing, cancel: cancel},
 	}
-	cl.prober.closing, cl.prober.cancel = context.WithCancel(context.Background())
 	if discover {
 		cl.startDiscovery()
 	}

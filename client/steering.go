@@ -281,6 +281,8 @@ type prober struct {
 }
 
 // probeSilentEndpoints starts the probes that are due. Only requests call it, so an idle client sends none.
+//
+//nolint:contextcheck,nolintlint // a probe outlives the request that starts it
 func (c *Client) probeSilentEndpoints() {
 	now := c.cfg.Now()
 	c.pool.mu.Lock()

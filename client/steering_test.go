@@ -396,7 +396,8 @@ func TestArrivingResponseIsNotHedged(t *testing.T) {
 }
 
 func TestRetryAfterDelaysOtherRequestsOnlyIfItConcernsTheNode(t *testing.T) {
-	for code, want := range map[kv.Code]time.Duration{kv.CodeQuorumUnreached: 0, kv.CodeOverloaded: time.Second, kv.CodeNotReady: time.Second} {
+	waits := map[kv.Code]time.Duration{kv.CodeQuorumUnreached: 0, kv.CodeOverloaded: time.Second, kv.CodeNotReady: time.Second}
+	for code, want := range waits {
 		synctest.Test(t, func(t *testing.T) {
 			failure := step{status: 503, header: "Retry-After: 1", body: `{"code":"` + string(code) + `"}`}
 			tr := &transport{steps: []step{failure, failure, {status: 200}}}

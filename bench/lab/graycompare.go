@@ -394,7 +394,9 @@ func (r *GrayRun) addErrors(t *Table, method string, s bench.Summary) {
 // drawCharts draws one row for each fault, with a chart for Starling and one for etcd. It shows only the clients that are given all
 // nodes, if any were measured.
 func (r *GrayComparison) drawCharts() []byte {
-	runs := slices.DeleteFunc(slices.Clone(r.Runs), func(run GrayRun) bool { return run.Store != storeStarlingAll && run.Store != storeEtcdAll })
+	runs := slices.DeleteFunc(slices.Clone(r.Runs), func(run GrayRun) bool {
+		return run.Store != storeStarlingAll && run.Store != storeEtcdAll
+	})
 	if len(runs) == 0 {
 		runs = r.Runs
 	}

@@ -16,7 +16,7 @@ type Overload struct {
 
 	Nodes            int           `default:"3" help:"Number of nodes."`
 	Times            float64       `default:"10" help:"Overload as a multiple of the peak throughput."`
-	FloodConnections int           `help:"Number of connections during the overload. Default: the peak's requests per second, from 2000 to 9000."`
+	FloodConnections int           `help:"Connections during the overload. Default: the peak's requests per second, from 2000 to 9000."`
 	Patience         time.Duration `default:"1ms" help:"Drop a request if its connection stays busy for this long."`
 	Aftermath        time.Duration `default:"5s" help:"How long to measure normal load after the overload."`
 }

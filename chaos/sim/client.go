@@ -109,6 +109,13 @@ func (a *attempt) abandonFirstTry() {
 	a.client.scheduleAttempt(&retry, w.sched.Now(), (a.op.Node+1)%len(w.machines))
 }
 
+// overtakeRetry makes the client abandon its retry instead, if it accepts a first try that succeeds before that.
+func (a *attempt) overtakeRetry(outcome check.Outcome) {
+	if a.retry != nil && a.op.AwaitsFirst && outcome == check.OK && a.op.End == 0 {
+		a.isAbandoned, a.retry.isAbandoned = false, true
+	}
+}
+
 // isMarkedFirst reports whether the client tells the node that this try is not a retry.
 func (a *attempt) isMarkedFirst() bool { return a.op.MarksFirstAttempt && a.tries == 0 }
 
@@ -274,10 +281,7 @@ func (a *attempt) finish(res result) {
 	outcome, code := classifyResult(r.Op, res.err)
 	c := a.conditions
 	a.checkAvailability(code, res.err)
-	if a.retry != nil && r.AwaitsFirst && outcome == check.OK && r.End == 0 {
-		a.isAbandoned, a.retry.isAbandoned = false, true
-	}
-	if a.isAbandoned {
+	if a.overtakeRetry(outcome); a.isAbandoned {
 		if r.StrayUntil = 0; c != nil && !c.reachesAcknowledged(r) {
 			r.StrayUntil = w.history.NextSeq()
 		}
