@@ -16,7 +16,7 @@ type Overload struct {
 
 	Nodes            int           `default:"3" help:"Number of nodes."`
 	Times            float64       `default:"10" help:"Overload as a multiple of the peak throughput."`
-	FloodConnections int           `help:"Connections during the overload. Default: the peak's requests per second, from 2000 to 9000."`
+	FloodConnections int           `help:"Connections during the overload. Default: 0.6 times the peak rate, from 2000 to 9000."`
 	Patience         time.Duration `default:"1ms" help:"Drop a request if its connection stays busy for this long."`
 	Aftermath        time.Duration `default:"5s" help:"How long to measure normal load after the overload."`
 }
@@ -102,11 +102,11 @@ func (c *Overload) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	})
 }
 
-// countFloodConnections returns the number of connections for the overload. Half as many as the peak serves in a second would only be
-// a pool, which the nodes serve in order.
+// countFloodConnections returns the number of connections for the overload. As many as the peak serves in 300 ms would only be a
+// pool, which the nodes serve in order.
 func (c *Overload) countFloodConnections(r *OverloadReport) int {
 	const least, most = 2000, 9000
-	return cmp.Or(c.FloodConnections, min(max(least, int(r.Peak.Throughput)), most))
+	return cmp.Or(c.FloodConnections, min(max(least, int(0.6*r.Peak.Throughput)), most))
 }
 
 // findRecovery returns the time from the end of the overload until the first whole second with a normal

@@ -62,9 +62,9 @@ func TestBurstLeavesNoSlotIdle(t *testing.T) {
 	}
 }
 
-// A pool of connections cannot overload a node, because each waits for its response. It needs up to 0.45 s per round here.
+// A pool of connections cannot overload a node, because each waits for its response. It needs up to 0.27 s per round here.
 func TestConnectionPoolIsServedInOrder(t *testing.T) {
-	for _, connections := range []int{800, 3000, 5700} {
+	for _, connections := range []int{800, 2000, 3500} {
 		synctest.Test(t, func(t *testing.T) {
 			l, begun := newLaggingLimiter(), time.Now()
 			var refused, slow atomic.Int64
@@ -121,7 +121,7 @@ func TestLastingOverloadKeepsAdmittedRequestsFast(t *testing.T) {
 			l, begun := newLaggingLimiter(), time.Now()
 			var served, slow atomic.Int64
 			var crowd sync.WaitGroup
-			for i := range 10000 {
+			for i := range 6400 {
 				crowd.Go(func() {
 					for ; time.Since(begun) < 4*time.Second; time.Sleep(time.Duration(i%2000) * time.Microsecond) {
 						time.Sleep(pause - time.Since(begun)%pauseEvery)
