@@ -1,7 +1,6 @@
 package lab
 
 import (
-	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -16,7 +15,7 @@ type Overload struct {
 
 	Nodes            int           `default:"3" help:"Number of nodes."`
 	Times            float64       `default:"10" help:"Overload as a multiple of the peak throughput."`
-	FloodConnections int           `help:"Connections during the overload. Default: 0.6 times the peak rate, from 2000 to 9000."`
+	FloodConnections int           `default:"2000" help:"Number of connections during the overload."`
 	Patience         time.Duration `default:"1ms" help:"Drop a request if its connection stays busy for this long."`
 	Aftermath        time.Duration `default:"5s" help:"How long to measure normal load after the overload."`
 }
@@ -87,7 +86,7 @@ func (c *Overload) Measure(ctx context.Context, p *Program) (Outcome, error) {
 			t.phaseStep(&r.Peak, "peak", nil),
 			t.phaseStep(&r.Normal, "normal", half),
 			t.phaseStep(&r.Overload, "overload", func(cfg *bench.Config) {
-				cfg.Rate, cfg.Connections, cfg.MaxSendDelay = r.Peak.Throughput*c.Times, c.countFloodConnections(r), c.Patience
+				cfg.Rate, cfg.Connections, cfg.MaxSendDelay = r.Peak.Throughput*c.Times, c.FloodConnections, c.Patience
 				cfg.CutOff = true
 			}),
 			t.phaseStep(&r.Aftermath, "aftermath", func(cfg *bench.Config) {
@@ -100,13 +99,6 @@ func (c *Overload) Measure(ctx context.Context, p *Program) (Outcome, error) {
 			return t.buildTable(r.Machine, func(t *Table) { c.checkGoals(r, aftermath.Samples(), t) })
 		}
 	})
-}
-
-// countFloodConnections returns the number of connections for the overload. As many as the peak serves in 300 ms would only be a
-// pool, which the nodes serve in order.
-func (c *Overload) countFloodConnections(r *OverloadReport) int {
-	const least, most = 2000, 9000
-	return cmp.Or(c.FloodConnections, min(max(least, int(0.6*r.Peak.Throughput)), most))
 }
 
 // findRecovery returns the time from the end of the overload until the first whole second with a normal
@@ -144,7 +136,7 @@ func (c *Overload) checkGoals(r *OverloadReport, aftermath bench.Samples, t *Tab
 		t.addLinef("overload: %s per second failed with: %s", formatCount(float64(o.Counts.Errors[kind])/o.Seconds), kind)
 	}
 	t.addLinef("overload: %s per second dropped unsent, because all %s connections were waiting for responses",
-		formatCount(float64(o.Counts.GivenUp)/o.Seconds), formatCount(c.countFloodConnections(r)))
+		formatCount(float64(o.Counts.GivenUp)/o.Seconds), formatCount(c.FloodConnections))
 	t.addLinef("overload: %s requests succeeded only after its end and are left out above; their p50 was %s ms, and the slowest took %s ms",
 		formatCount(o.AfterEnd.Requests), formatFloat(o.AfterEnd.Latency.P50), formatFloat(o.AfterEnd.Latency.Max))
 	t.addLinef("goals: goodput of %g of the peak, p99 of accepted within %g times normal, recovered within %g s",
