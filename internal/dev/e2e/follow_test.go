@@ -103,6 +103,27 @@ func prepareMinIO(t *testing.T) (start func() *daemon) {
 	}
 }
 
+// replaceValue writes a value with a causal context, and returns the next context. A restore keeps the hash of such a record, unlike
+// that of an overwrite.
+func replaceValue(t *testing.T, url, value, causalContext string) string {
+	t.Helper()
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodPut, url, strings.NewReader(value))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if req.Close = true; causalContext != "" {
+		req.Header.Set("X-Starling-Context", causalContext)
+	}
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := resp.Body.Close(); err != nil || resp.StatusCode != http.StatusNoContent {
+		t.Fatalf("PUT %s: %s, %v", url, resp.Status, err)
+	}
+	return resp.Header.Get("X-Starling-Context")
+}
+
 // TestFollowSurvivesKills kills the object store, the follower and a node in turn, and restores the time after each failure.
 func TestFollowSurvivesKills(t *testing.T) {
 	const url = "s3://backups/shop"
@@ -112,13 +133,14 @@ func TestFollowSurvivesKills(t *testing.T) {
 	startFollower := func() *daemon {
 		return startDaemon(t, clustertest.Binary, "backup", "follow", url, "--every=500ms", "-o", "json", "--endpoint="+nodes[0].URL)
 	}
+	contexts := make(map[int]string)
 	writeValues := func(count int) {
 		for i := range count {
 			var value strings.Builder
 			for value.Len() < 200 {
 				value.WriteString(rand.Text())
 			}
-			mustSend(t, http.MethodPut, nodes[1].Listen, fmt.Sprint("/kv/b/key", i, "?overwrite=true"), value.String()[:200], http.StatusNoContent)
+			contexts[i] = replaceValue(t, fmt.Sprint(nodes[1].URL, "/kv/b/key", i), value.String()[:200], contexts[i])
 		}
 	}
 	writeValues(300)
