@@ -17,7 +17,7 @@ type progressReader struct {
 
 	timer  *time.Timer
 	limit  time.Duration
-	flight *flight // is told of the progress of a response
+	flight *flight // records the progress of a response
 }
 
 // Read implements [io.Reader].
