@@ -135,8 +135,28 @@ func TestSenderWritesLoneFrame(t *testing.T) {
 		t.Fatalf("%d bytes written and %d counted, the frame ends at %d, error %v", len(to.got), o.sent, end, err)
 	}
 	addAll(t, o, 10)
-	if _, err := o.addLone(header{kind: kindRequest}, nil); err != nil || to.writes != 1 {
-		t.Errorf("a lone frame has overtaken a queued one, or failed: %v", err)
+	for range 2 * busyFrames {
+		if _, err := o.addLone(header{kind: kindRequest}, nil); err != nil || to.writes != 1 {
+			t.Fatalf("a lone frame has overtaken a queued one, or failed: %v", err)
+		}
+	}
+}
+
+func TestLoneFramesAreQueuedAfterConcurrentOnes(t *testing.T) {
+	o, to := newOutbox(1<<20), new(directRecorder)
+	o.direct = to
+	addAll(t, o, 10)
+	for i := range busyFrames + 1 {
+		if o.queuedBytes > 0 {
+			batch, _ := o.takeBatch(nil)
+			if err := o.writeChunks(to, batch[0]); err != nil {
+				t.Fatal(err)
+			}
+		}
+		end, err := o.addLone(header{kind: kindRequest}, nil)
+		if isWritten := end == o.sent; err != nil || isWritten != (i == busyFrames) {
+			t.Fatalf("lone frame %d: written by its sender = %t, error %v", i, isWritten, err)
+		}
 	}
 }
 
