@@ -160,7 +160,7 @@ sim: ## run SEEDS (5000) simulated clusters, or the one of SEED
 	@$(SIM) $(if $(SEED),-sim.seed=$(SEED),-sim.seeds=$(SEEDS))
 
 .PHONY: sim-soak
-sim-soak: ## simulate for DURATION (1h), with a line of progress every ten seconds
+sim-soak: ## simulate for DURATION (1h) of CPU time, with a line of progress every ten seconds
 	@$(SIM) -sim.for=$(DURATION) -sim.from=$$(date +%s)000000
 
 .PHONY: sim-trace

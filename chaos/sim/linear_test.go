@@ -7,7 +7,6 @@ import (
 	"os"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/starling-kv/starling/chaos/linear"
 	"github.com/starling-kv/starling/internal/dev/trials"
@@ -30,8 +29,8 @@ func TestLinearizable(t *testing.T) {
 			cfg.Log = os.Stdout
 		}
 	}
-	started, runs, outcomes := time.Now(), uint64(0), make(map[linear.Outcome]int)
-	for ; *forFlag == 0 && runs < count || time.Since(started) < *forFlag; runs++ {
+	cpuBefore, runs, outcomes := readCPUTime(t), uint64(0), make(map[linear.Outcome]int)
+	for ; *forFlag == 0 && runs < count || readCPUTime(t)-cpuBefore < *forFlag; runs++ {
 		seed := first + runs
 		r := RunLinear(t, seed, cfg)
 		for outcome, n := range r.Outcomes {

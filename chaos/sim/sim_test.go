@@ -8,6 +8,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -20,7 +21,7 @@ var (
 	seedFlag  = flag.Int64("sim.seed", -1, "replay only this seed")
 	fromFlag  = flag.Uint64("sim.from", 1, "the first seed")
 	seedsFlag = flag.Uint64("sim.seeds", 0, "number of seeds to run (default: depends on the test and on TRIALS)")
-	forFlag   = flag.Duration("sim.for", 0, "run seeds for this long, and print the progress every ten seconds")
+	forFlag   = flag.Duration("sim.for", 0, "run seeds for this much CPU time, and print the progress every ten seconds")
 	opsFlag   = flag.Int("sim.ops", 0, "number of operations per run (default: drawn from the seed)")
 	sceneFlag = flag.String("sim.scene", "", "add this scene to half of all plans (default: drawn from the seed)")
 	plansFlag = flag.String("sim.plans", "both", "which plans to run: basic, mixed, contended, or both (the basic one and one of the others)")
@@ -45,14 +46,14 @@ func TestSim(t *testing.T) {
 		replaySeed(t, uint64(*seedFlag))
 		return
 	}
-	started, printed := time.Now(), time.Now()
+	started, printed, cpuBefore := time.Now(), time.Now(), readCPUTime(t)
 	var sum totals
 	var failed []string
 	defer func() { // also after a failure, so that the scorecard shows how many seeds have run
 		_, _ = fmt.Fprint(os.Stdout, "figure: ")
 		printProgress(&sum, started)
 	}()
-	for seed := *fromFlag; hasMoreSeeds(seed, started); seed++ {
+	for seed := *fromFlag; hasMoreSeeds(t, seed, cpuBefore); seed++ {
 		sum.runs++
 		for _, p := range drawFromFlags(t, seed) {
 			r := Execute(t, p)
@@ -120,11 +121,22 @@ func configFromFlags() plan.Config {
 	return cfg
 }
 
-func hasMoreSeeds(seed uint64, started time.Time) bool {
+func hasMoreSeeds(t *testing.T, seed uint64, cpuBefore time.Duration) bool {
+	t.Helper()
 	if *forFlag > 0 {
-		return time.Since(started) < *forFlag
+		return readCPUTime(t)-cpuBefore < *forFlag
 	}
 	return seed < *fromFlag+cmp.Or(*seedsFlag, runCount(8, 300))
+}
+
+// readCPUTime is the clock of timed runs, so that they cover as many seeds on a busy machine as on an idle one.
+func readCPUTime(t *testing.T) time.Duration {
+	t.Helper()
+	var usage syscall.Rusage
+	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &usage); err != nil {
+		t.Fatal(err)
+	}
+	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 }
 
 // runCount returns how many runs a slow test makes. By default that is the small number "quick". If the
