@@ -42,7 +42,7 @@ var resources = [...]struct {
 	unit  string
 	limit growthLimit
 }{
-	heapMB:         {"MB heap", growthLimit{share: 0.1, amount: 3}},
+	heapMB:         {"MB heap", heapLimit},
 	anonymousMB:    {"MB RSS", growthLimit{share: 0.15, amount: 8}},
 	goroutineCount: {"goroutines", goroutineLimit},
 	openFiles:      {"fds", openFileLimit},

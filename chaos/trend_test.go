@@ -49,13 +49,14 @@ func computeMean(values []float64) (mean float64) {
 // growthLimit is the growth that counts as noise: a share of the earlier value, or an absolute amount if that is more.
 type growthLimit struct {
 	share, amount float64
-	// isPooled means that a fault raises the resource for a minute or two, until idle connections time out. The average then depends on
-	// how often the faults hit this node in each third. The limit therefore applies to the floor, which is the lowest sample of a cycle.
-	// A leak is never returned, so it raises the floor as much as the average.
+	// isPooled means that the resource rises for a while and is then returned, such as the connections after a fault or the buffers of
+	// a compaction. The average then depends on how many samples hit such a moment. The limit therefore applies to the floor, which is
+	// the lowest sample of a cycle. A leak is never returned, so it raises the floor as much as the average.
 	isPooled bool
 }
 
 var (
+	heapLimit      = growthLimit{share: 0.1, amount: 3, isPooled: true}
 	goroutineLimit = growthLimit{share: 0.05, amount: 10, isPooled: true}
 	openFileLimit  = growthLimit{share: 0.1, amount: 8, isPooled: true}
 )
@@ -142,7 +143,7 @@ func TestTrendTellsLeaksFromPools(t *testing.T) {
 		"pool that grows each time": {func(m int) int { return (pooled(m) - 100) * m / 20 }, false},
 	} {
 		series := makeHourOfSamples(func(m int) int { return pooled(m) + c.leakedAt(m) })
-		for _, limit := range []growthLimit{goroutineLimit, openFileLimit} {
+		for _, limit := range []growthLimit{heapLimit, goroutineLimit, openFileLimit} {
 			if got, isLevel := limit.checkSeries(series); isLevel != c.isLevel {
 				t.Errorf("%s, limit %v: the trend is %v, want level = %t", name, limit, got, c.isLevel)
 			}
