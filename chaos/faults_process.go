@@ -140,30 +140,43 @@ func (t *tester) limitMemory(ctx context.Context, in injection) (activeFault, er
 	if err := retry(ctx, func() error { return errors.Join(t.restartCrashed(ctx), t.checkHealthy(ctx, h)) }); err != nil {
 		return activeFault{}, errors.Join(err, group.Close())
 	}
+	watch, err := t.newStarvedWatch(ctx, in.faultRecord, h)
+	if err != nil {
+		return activeFault{}, errors.Join(err, group.Close())
+	}
 	t.httpLoad.setRate(2 * t.Rate)
-	return activeFault{during: t.watchLiveness(in.faultRecord, h), heal: func(ctx context.Context) error {
+	return activeFault{during: watch.checkPlace, heal: func(ctx context.Context) error {
 		t.httpLoad.setRate(t.Rate)
+		err := watch.checkData(ctx)
 		// Restart the node, or it would keep using the low memory limit that it read at startup.
 		killHosts(h)
-		return errors.Join(group.Close(), t.startNode(ctx, h, nil))
+		return errors.Join(err, group.Close(), t.startNode(ctx, h, nil))
 	}}, nil
 }
 
 // limitFiles lowers a node's limit on open files so that it cannot open another file or socket.
-func (t *tester) limitFiles(_ context.Context, in injection) (activeFault, error) {
+func (t *tester) limitFiles(ctx context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("%s cannot open more files", h.name)
+	watch, err := t.newStarvedWatch(ctx, in.faultRecord, h)
+	if err != nil {
+		return activeFault{}, err
+	}
 	former, err := rig.LimitFiles(h.process.PID(), 3)
-	return activeFault{during: t.watchLiveness(in.faultRecord, h), heal: func(context.Context) error {
+	return activeFault{during: watch.checkPlace, heal: func(ctx context.Context) error {
 		// Ignore the error: it occurs if the process has crashed, and recordExit reports that.
 		_, _ = rig.LimitFiles(h.process.PID(), former)
-		return nil
+		return watch.checkData(ctx)
 	}}, err
 }
 
-func (t *tester) limitCPU(_ context.Context, in injection) (activeFault, error) {
+func (t *tester) limitCPU(ctx context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("%s limited to 3%% of a CPU", h.name)
+	watch, err := t.newStarvedWatch(ctx, in.faultRecord, h)
+	if err != nil {
+		return activeFault{}, err
+	}
 	group, err := rig.CPU.NewGroup()
 	if err != nil {
 		return activeFault{}, err
@@ -172,24 +185,65 @@ func (t *tester) limitCPU(_ context.Context, in injection) (activeFault, error) 
 	if err != nil {
 		return activeFault{}, errors.Join(err, group.Close())
 	}
-	return activeFault{during: t.watchLiveness(in.faultRecord, h), heal: func(context.Context) error { return group.Close() }}, nil
+	return activeFault{during: watch.checkPlace, heal: func(ctx context.Context) error {
+		return errors.Join(group.Close(), watch.checkData(ctx))
+	}}, nil
 }
 
-// watchLiveness returns a function to run while node h is starved of resources. The function repeatedly asks
-// a healthy member whether h is alive and a member, and records each response.
-func (t *tester) watchLiveness(e *faultRecord, h *host) func(context.Context) {
-	return func(ctx context.Context) {
-		witness := e.findWitness()
-		for witness != nil && deadline.Sleep(ctx, time.Second/2) == nil {
-			if c, _, err := t.fetchView(ctx, witness); err == nil {
-				t.recordOutcome(starvedAlive, isLiveMember(c.Nodes, h.name))
-			}
+// starvedWatch checks that a node which is short of a resource keeps its place in the ring, and its data. Gossip may doubt
+// such a node, which only makes coordinators ask other replicas first.
+type starvedWatch struct {
+	t       *tester
+	node    *host
+	witness *host // nil if a simultaneous fault may move the node or destroy its data
+	place   schema.Node
+	state   schema.SyncState
+}
+
+// newStarvedWatch must be called before the shortage begins, while h still replies promptly.
+func (t *tester) newStarvedWatch(ctx context.Context, e *faultRecord, h *host) (*starvedWatch, error) {
+	w := &starvedWatch{t: t, node: h}
+	if len(e.mix) > 1 {
+		return w, nil
+	}
+	w.witness = e.findWitness()
+	return w, retry(ctx, func() (err error) {
+		if _, w.place, err = t.fetchView(ctx, h); err == nil {
+			w.state, err = t.fetchSyncState(ctx, h)
+		}
+		return err
+	})
+}
+
+// checkPlace repeatedly asks a healthy member for the node's place, and records each response.
+func (w *starvedWatch) checkPlace(ctx context.Context) {
+	for w.witness != nil && deadline.Sleep(ctx, time.Second/2) == nil {
+		if c, _, err := w.t.fetchView(ctx, w.witness); err == nil {
+			w.t.recordOutcome(starvedPlace, hasKeptPlace(w.place, c.Nodes))
 		}
 	}
 }
 
-// isLiveMember reports whether the named node is a member that gossip has not declared dead. A late node does not count: gossip has
-// declared it dead, and only its connections show that the process exists, as they would for a frozen one.
-func isLiveMember(nodes []schema.Node, name string) bool {
-	return slices.ContainsFunc(nodes, func(n schema.Node) bool { return n.Name == name && n.Member && n.Alive })
+// checkData records whether the node has lost data. The convergence checker cannot tell, because repairs would hide the loss.
+func (w *starvedWatch) checkData(ctx context.Context) error {
+	if w.witness == nil {
+		return nil
+	}
+	return w.t.awaitSuccess(ctx, func() error {
+		state, err := w.t.fetchSyncState(ctx, w.node)
+		if err == nil {
+			w.t.recordOutcome(starvedData, hasKeptData(w.state, state))
+		}
+		return err
+	})
+}
+
+func hasKeptPlace(before schema.Node, nodes []schema.Node) bool {
+	return slices.ContainsFunc(nodes, func(n schema.Node) bool {
+		return n.ID == before.ID && n.Member && !n.Gone && n.Partitions == before.Partitions
+	})
+}
+
+func hasKeptData(before, after schema.SyncState) bool {
+	return after.CatchingUp == 0 && after.Suspect == 0 && after.Pulled == before.Pulled && after.Partitions == before.Partitions
 }

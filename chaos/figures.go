@@ -44,7 +44,8 @@ var (
 	writableTime   = goalMetric{"the node accepted writes again after space was freed", 5}
 	unsyncedWrites = goalMetric{text: "writes that needed the failing disk were not acknowledged"}
 	stopTime       = goalMetric{"the node stopped writing after its syncs began to fail", 1}
-	starvedAlive   = goalMetric{text: "status checks showed the starved node as a live member"}
+	starvedPlace   = goalMetric{text: "status checks showed the starved node in its place"}
+	starvedData    = goalMetric{text: "starved nodes kept their data"}
 )
 
 func (t *tester) recordValue(m goalMetric, value float64) {

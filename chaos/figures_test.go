@@ -117,24 +117,42 @@ func TestUndecidedHistoryIsViolation(t *testing.T) {
 	}
 }
 
-func TestStarvedNodeMustNeverBeDeclaredDead(t *testing.T) {
-	alive := schema.Node{Name: "n1", Member: true, Alive: true}
+func TestStarvedNodeMustKeepItsPlace(t *testing.T) {
+	alive := schema.Node{ID: 1, Member: true, Alive: true, Partitions: 9}
 	for name, c := range map[string]struct {
 		once     schema.Node
 		isMissed bool
 	}{
-		"alive":        {alive, false},
-		"down":         {schema.Node{Name: "n1", Member: true}, true},
-		"late":         {schema.Node{Name: "n1", Member: true, Late: true}, true},
-		"not a member": {schema.Node{Name: "n1", Alive: true}, true},
-		"not listed":   {schema.Node{Name: "n2", Member: true, Alive: true}, true},
+		"alive":            {alive, false},
+		"doubted":          {schema.Node{ID: 1, Member: true, Late: true, Partitions: 9}, false},
+		"not a member":     {schema.Node{ID: 1, Alive: true, Partitions: 9}, true},
+		"removed":          {schema.Node{ID: 1, Member: true, Gone: true, Partitions: 9}, true},
+		"fewer partitions": {schema.Node{ID: 1, Member: true, Alive: true, Partitions: 8}, true},
+		"replaced":         {schema.Node{ID: 2, Member: true, Alive: true, Partitions: 9}, true},
 	} {
 		run := tester{measurements: make(map[goalMetric][]float64)}
 		for _, shown := range []schema.Node{alive, c.once, alive} {
-			run.recordOutcome(starvedAlive, isLiveMember([]schema.Node{shown}, "n1"))
+			run.recordOutcome(starvedPlace, hasKeptPlace(alive, []schema.Node{shown}))
 		}
-		if figure := starvedAlive.toFigure(run.measurements[starvedAlive]); (figure.Missed != "") != c.isMissed {
+		if figure := starvedPlace.toFigure(run.measurements[starvedPlace]); (figure.Missed != "") != c.isMissed {
 			t.Errorf("%s in one check: the figure is %+v, want missed = %t", name, figure, c.isMissed)
+		}
+	}
+}
+
+func TestStarvedNodeMustKeepItsData(t *testing.T) {
+	before := schema.SyncState{Partitions: 9, Pulled: 5}
+	if !hasKeptData(before, before) {
+		t.Error("a repair before the fault counts as a loss")
+	}
+	for name, after := range map[string]schema.SyncState{
+		"catching up":      {Partitions: 9, Pulled: 5, CatchingUp: 1},
+		"damaged":          {Partitions: 9, Pulled: 5, Suspect: 1},
+		"already repaired": {Partitions: 9, Pulled: 6},
+		"fewer partitions": {Partitions: 8, Pulled: 5},
+	} {
+		if hasKeptData(before, after) {
+			t.Errorf("%s: the loss is not noticed", name)
 		}
 	}
 }

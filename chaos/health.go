@@ -147,16 +147,19 @@ func (t *tester) checkHealthy(ctx context.Context, h *host) error {
 	if err := checkAllAlive(c); err != nil || h.admin == "" {
 		return err
 	}
+	s, err := t.fetchSyncState(ctx, h)
+	if err == nil && s.CatchingUp > 0 {
+		return fmt.Errorf("%d partitions are not in sync yet: %s", s.CatchingUp, s.Cause)
+	}
+	return err
+}
+
+func (t *tester) fetchSyncState(ctx context.Context, h *host) (schema.SyncState, error) {
 	var repairs struct {
 		Standing schema.SyncState `json:"standing"`
 	}
-	if err := t.getJSON(ctx, h.admin+"/repairs", &repairs); err != nil {
-		return err
-	}
-	if s := repairs.Standing; s.CatchingUp > 0 {
-		return fmt.Errorf("%d partitions are not in sync yet: %s", s.CatchingUp, s.Cause)
-	}
-	return nil
+	err := t.getJSON(ctx, h.admin+"/repairs", &repairs)
+	return repairs.Standing, err
 }
 
 // resourceUsage holds the highest usage of each resource among all nodes, sampled between two faults.
