@@ -98,7 +98,6 @@ var simulationRows = []row{
 			goTest("./chaos/sim", "TestSim")+" -sim.for=1h -sim.from=$(date +%s)000000",
 			"TRIALS=all "+goTest("./chaos/sim", "TestSim|TestOneSeedOneTrace")+" -sim.for=1h -sim.from=$(date +%s)500000"),
 		headline: []string{positive + ` seeds, \S+ simulated`, positive + ` seeds gave the same trace`},
-		quiet:    true, // a busy machine would run fewer seeds in the same time
 		// The simulation also has a goal of a hundred million operations, which would take weeks.
 		goals: noGoals,
 	},
@@ -252,10 +251,10 @@ var faultRows = []row{
 	{
 		number: 20,
 		promise: "A node survives a memory limit under twice the load, no free file descriptors, and 3% of a CPU, for 10 min " +
-			"each, and is not declared dead.",
+			"each, and keeps its place and its data.",
 		short:    faultCommand(20, 3, "memory,descriptors,processor --hold 15s") + smallCluster,
 		full:     faultCommand(20, 3, "memory,descriptors,processor --hold 10m"),
-		headline: []string{faultCount, `\d+ crashes`, lostWrites, `\S+ of \S+ status checks .* as a live member`},
+		headline: []string{faultCount, `\d+ crashes`, lostWrites, `\S+ of \S+ status checks .* in its place`, `\d+ of 3 starved .*`},
 		quiet:    true,
 	},
 	{

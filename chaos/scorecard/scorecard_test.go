@@ -100,13 +100,13 @@ func readFile(t *testing.T, path string) string {
 }
 
 func TestRunRewritesItsOwnLine(t *testing.T) {
-	r := newRunner(t, "| old promise | a \\| b | kept | c1 | `make chaos ROW=1` |\n| p | old | old | c1 | `make chaos ROW=2` |\n",
+	r := newRunner(t, "| old promise | a \\| b | kept | c1 |  | `make chaos ROW=1` |\n| p | old | old | c1 |  | `make chaos ROW=2` |\n",
 		row{number: 1, promise: "p", short: "false"},
 		row{number: 2, promise: "p", short: "false", full: "echo 'figure: a|b; detail'; echo figure: c >&2", headline: []string{firstClause}},
 		row{number: 3, promise: "p"})
 	err := r.runRows(t.Context(), "2")
-	want := "top\n" + startMarker + "\n" + tableHeader + "| p | a \\| b | kept | c1 | `make chaos ROW=1` |\n" +
-		"| p | a\\|b, c | reached | unknown | `make chaos ROW=2` |\n| p |  | never ran |  | `make chaos ROW=3` |\n\n" +
+	want := "top\n" + startMarker + "\n" + tableHeader + "| p | a \\| b | kept | c1 |  | `make chaos ROW=1` |\n" +
+		"| p | a\\|b, c | reached | unknown |  | `make chaos ROW=2` |\n| p |  | never ran |  |  | `make chaos ROW=3` |\n\n" +
 		endMarker + "end\n"
 	if got := readFile(t, r.page); err != nil || got != want {
 		t.Errorf("%v\n%s\nwant\n%s", err, got, want)
@@ -124,19 +124,21 @@ func TestRunRewritesItsOwnLine(t *testing.T) {
 }
 
 func TestShortRunKeepsAFullResult(t *testing.T) {
+	const older = "reached at c1: old"
 	for _, c := range []struct{ earlier, size, command, want string }{
-		{"reached", "short", "true", "old | reached | c1"},
-		{"reached", "short", "echo missed: slow", "old | reached | c1"},
-		{"reached", "full", "echo skipped: needs root", "reached"},
-		{"**missed**: big", "short", "true", "**missed**: big"},
-		{"reached", "full", "echo missed: slow", "**missed**: slow"},
-		{"held so far", "short", "echo missed: slow", "**missed** in a short run: slow"},
-		{"**missed** in a short run: slow", "short", "true", "held so far"},
+		{"reached | c1 | ", "short", "true", "held so far | unknown | " + older},
+		{"reached | c1 | ", "short", "echo missed: slow", "**missed** in a short run: slow | unknown | " + older},
+		{"reached | c1 | ", "full", "echo skipped: needs root", "not run: needs root | unknown | " + older},
+		{"**missed**: big | c1 | ", "short", "true", "held so far | unknown | **missed**: big at c1: old"},
+		{"reached | c1 | ", "full", "echo missed: slow", "**missed**: slow | unknown | "},
+		{"held so far | c2 | " + older, "short", "true", "held so far | unknown | " + older},
+		{"held so far | c2 | " + older, "full", "true", "reached | unknown | "},
+		{"**missed** in a short run: slow | c1 | ", "short", "true", "held so far | unknown | "},
 	} {
-		r := newRunner(t, "| p | old | "+c.earlier+" | c1 | `make chaos ROW=1` |\n",
+		r := newRunner(t, "| p | old | "+c.earlier+" | `make chaos ROW=1` |\n",
 			row{number: 1, promise: "p", short: c.command, full: c.command})
 		r.size = c.size
-		if err := r.runRows(t.Context(), "1"); err != nil || !strings.Contains(readFile(t, r.page), "| "+c.want+" |") {
+		if err := r.runRows(t.Context(), "1"); err != nil || !strings.Contains(readFile(t, r.page), "| "+c.want+" | `make") {
 			t.Errorf("%+v: %v\n%s", c, err, readFile(t, r.page))
 		}
 	}

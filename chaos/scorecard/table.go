@@ -14,12 +14,13 @@ import (
 const (
 	startMarker = "<!-- scorecard: written by `make chaos ROW=n`, never by hand -->\n"
 	endMarker   = "<!-- end of the scorecard -->\n"
-	tableHeader = "| promise | result | verdict | commit | command |\n|---|---|---|---|---|\n"
+	tableHeader = "| promise | result | verdict | commit | older run at full size | command |\n|---|---|---|---|---|---|\n"
 )
 
 // resultCells holds the Markdown text of the table cells that a run of a row determines.
 type resultCells struct {
 	headline, verdict, commit string
+	olderFull                 string // the last full result, if the latest run was not one
 }
 
 // isFullResult reports whether the cells come from a run at the full size in which the guarantee held.
@@ -27,17 +28,21 @@ func (c resultCells) isFullResult() bool {
 	return c.verdict == reachedVerdict || strings.HasPrefix(c.verdict, missedVerdict)
 }
 
-// addResult returns the cells after another run. A full run can take hours, so only another full run or a failure
-// replaces its result.
+// addResult returns the cells after another run. A full run can take hours, so its result stays in the table
+// until there is a newer one.
 func (c resultCells) addResult(later resultCells) resultCells {
-	if !c.isFullResult() || later.isFullResult() || strings.HasPrefix(later.verdict, failedVerdict) {
-		return later
+	switch {
+	case later.isFullResult():
+	case c.isFullResult():
+		later.olderFull = fmt.Sprintf("%s at %s: %s", c.verdict, c.commit, c.headline)
+	default:
+		later.olderFull = c.olderFull
 	}
-	return c
+	return later
 }
 
 // tableLine matches a line of the table, and captures its result cells and its row number.
-var tableLine = regexp.MustCompile("(?m)^\\| .* \\| (.*) \\| (.*) \\| (.*) \\| `make chaos ROW=(\\d+)` \\|$")
+var tableLine = regexp.MustCompile("(?m)^\\| .* \\| (.*) \\| (.*) \\| (.*) \\| (.*) \\| `make chaos ROW=(\\d+)` \\|$")
 
 // updateTable writes results, indexed by row number, into the table of the Markdown file at path. It is safe
 // to call from several goroutines or processes: each call rereads the file under a lock, and replaces it
@@ -76,8 +81,8 @@ func rewriteTable(page string, all []row, results map[int]resultCells) (string, 
 	}
 	cells := make(map[int]resultCells)
 	for _, m := range tableLine.FindAllStringSubmatch(table, -1) {
-		number, _ := strconv.Atoi(m[4]) // the pattern matches only digits
-		cells[number] = resultCells{m[1], m[2], m[3]}
+		number, _ := strconv.Atoi(m[5]) // the pattern matches only digits
+		cells[number] = resultCells{m[1], m[2], m[3], m[4]}
 	}
 	for number, c := range results {
 		cells[number] = cells[number].addResult(c)
@@ -85,8 +90,8 @@ func rewriteTable(page string, all []row, results map[int]resultCells) (string, 
 	var b strings.Builder
 	for _, r := range all {
 		c := cells[r.number]
-		fmt.Fprintf(&b, "| %s | %s | %s | %s | `make chaos ROW=%d` |\n",
-			escapeCell(r.promise), c.headline, cmp.Or(c.verdict, "never ran"), c.commit, r.number)
+		fmt.Fprintf(&b, "| %s | %s | %s | %s | %s | `make chaos ROW=%d` |\n",
+			escapeCell(r.promise), c.headline, cmp.Or(c.verdict, "never ran"), c.commit, c.olderFull, r.number)
 	}
 	return before + startMarker + "\n" + tableHeader + b.String() + "\n" + endMarker + after, nil
 }
