@@ -39,6 +39,7 @@ func TestClients(t *testing.T) {
 	}
 	cluster := clustertest.New(t, 3, 3)
 	nodes := cluster.StartFounders("--partitions=16", "--durability=async")
+	isPrevious := strings.Contains(mustSend(t, http.MethodGet, nodes[0].Listen, "/cluster", ""), `"oldest_release":"0.7"`)
 	t.Run("cart/python", func(t *testing.T) { checkCart(t, nodes[0].Listen, "python", python, "cart.py") })
 	t.Run("cart/typescript", func(t *testing.T) { checkCart(t, nodes[0].Listen, "typescript", "node", "cart.mjs") })
 	mustSend(t, http.MethodPut, nodes[0].Listen, "/v1/buckets/group~one", `{"home": true}`)
@@ -86,7 +87,7 @@ func TestClients(t *testing.T) {
 					r.insertNginx(t, shipped)
 				}
 				r.driver = startDriver(t, name, command)
-				r.runSteps(t)
+				r.runSteps(t, isPrevious)
 			})
 		})
 	}
@@ -179,11 +180,15 @@ type runner struct {
 	pair      *proxyPair
 }
 
-// runSteps stops at the first failure, because later steps depend on earlier ones.
-func (r *runner) runSteps(t *testing.T) {
+// runSteps stops at the first failure, because later steps depend on earlier ones. If the nodes run the
+// previous release, it leaves out the scenarios that need this one.
+func (r *runner) runSteps(t *testing.T, isPrevious bool) {
 	t.Helper()
 	for _, scenario := range strings.Split(strings.ReplaceAll(readFile(t, "scenarios.txt"), "\n ", " "), "\n== ")[1:] {
 		lines := strings.Split(strings.TrimSpace(scenario), "\n")
+		if isPrevious && strings.HasSuffix(lines[0], "(needs 0.8)") {
+			continue
+		}
 		for _, step := range lines[1:] {
 			if err := r.repeatStep(t, os.Expand(step, func(name string) string { return r.variables[name] })); err != nil {
 				t.Fatalf("%s:\n%s\n%.2000v", lines[0], step, err)
