@@ -211,13 +211,16 @@ func (f *quotaFiller) emptyBucket() {
 
 // startOverwrites produces garbage, so that the storage engines compact several times in each third of an hour. The values are
 // just too small for blob files. Using few keys keeps the backups small.
+//
+// The keys are long, so that they fill the 16 MiB in which a node lists its recent changes for backups within the first
+// third. Short keys take over an hour to do that, which looks like a leak.
 func (s *soak) startOverwrites(site *soakSite, writers int, interval time.Duration) {
 	site.runCommand("bucket set " + overwriteBucket + " --policy lww")
 	for writer := range writers {
 		c, writes, version := site.connectWriter(overwriteBucket), s.newProgress("overwrites"), 0
 		s.startWorker(interval, func() {
 			version++
-			key := kv.Key{Bucket: overwriteBucket, Name: fmt.Sprintf("frame-%d-%d", writer, version%8)}
+			key := kv.Key{Bucket: overwriteBucket, Name: fmt.Sprintf("frame-%d-%01000d", writer, version%8)}
 			options := client.Write{Overwrite: true, Timeout: sessionTimeout}
 			if _, err := c.pickNode().Put(s.t.Context(), key, makeVersion(key.Name, version, 15<<10), options); c.noteResult(err) {
 				writes.Add(1)
