@@ -105,7 +105,7 @@ func (r Record) MayHaveForgottenRetry(id WriteID, now time.Time) bool {
 
 // WithNotice returns r with a notice that the write with the given ID is about to be replaced. It informs the write's
 // other attempts without a copy of the value. A notice is an entry of r.IDs, and so is forgotten like one. It
-// consists of the write's ID with other variant bits, which no valid ID has, and of a marker in place of a dot.
+// has an ID of its own, and a marker in place of a dot.
 func (r Record) WithNotice(id WriteID) Record {
 	mark := vclock.Clock(nil).WithMarker(notices, id.Issued())
 	r.Clock = r.Clock.Merge(mark)
@@ -118,8 +118,15 @@ func (r Record) HasNotice(id WriteID) bool {
 	return ok
 }
 
+// IsNotice reports whether i is a notice, and not a write: see [Record.WithNotice].
+func (i IssuedID) IsNotice() bool { return len(i.Dots) > 0 && i.Dots[0].Actor == notices }
+
+// nameNotice returns the ID of a write's notice. It must be a valid UUID, because backups of every release reject any other. It
+// is a millisecond later than the write's, so that a record which has forgotten the notice also refuses the write as too old.
 func nameNotice(id WriteID) WriteID {
-	id[8] |= 0xc0
+	const millisecond, variant, randomBits = 1 << 16, 1 << 63, 1<<62 - 1
+	binary.BigEndian.PutUint64(id[:8], binary.BigEndian.Uint64(id[:8])+millisecond)
+	binary.BigEndian.PutUint64(id[8:], variant|(id.Maker()+uint64(notices))&randomBits)
 	return id
 }
 

@@ -111,3 +111,14 @@ func TestExpiryAfterDeleteRestoresNothing(t *testing.T) {
 		t.Errorf("a deleted value has returned: %v", r.Live)
 	}
 }
+
+// A record forgets its IDs in order, and then refuses those up to the last one forgotten.
+func TestNoticeIsValidAndOutlastsItsWrite(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		id := NewWriteID(idOf(1).Issued(), func() uint64 { return rapid.Uint64().Draw(t, "bits") })
+		notice := Record{}.WithNotice(id).IDs[0]
+		if _, err := ParseWriteID(notice.ID.String()); err != nil || notice.ID.Compare(id) <= 0 || notice.ID.SameMaker(id) {
+			t.Fatalf("the notice of %v has the ID %v: %v", id, notice.ID, err)
+		}
+	})
+}

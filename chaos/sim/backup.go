@@ -3,6 +3,7 @@ package sim
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -13,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/kv/kvjson"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
@@ -34,8 +36,11 @@ func (w *world) backUpKey(k int) {
 		r, unreachable, err := readBackupRecord(ctx, &adminNetwork{w: w, name: name}, key)
 		w.sched.Post(name, func(uint64) {
 			w.sched.Tracef("%s: %v, away %v, succeeded: %v", name, r, unreachable, err == nil)
-			if err == nil {
+			switch {
+			case err == nil:
 				w.checkBackup(due, r, unreachable)
+			case errors.Is(err, kvjson.ErrRecord):
+				w.violatef("backup", "a restore could not read the backup of k%d: %v", k, err)
 			}
 		})
 	})

@@ -594,3 +594,23 @@ func TestOvertakenOverwriteWaitsForAllReplicas(t *testing.T) {
 		})
 	}
 }
+
+// TestNoticeIsRestorable backs up a key whose large value was replaced after a notice.
+func TestNoticeIsRestorable(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		healLink := s.missWrites()
+		old := coordinator.Put{Value: make([]byte, kv.InlineLimit+1), WriteID: s.newID(0)}
+		s.must(s.put(0, old))
+		healNode := s.isolate(0)
+		s.must(s.put(2, coordinator.Put{Overwrite: true, Value: []byte("new"), WriteID: s.newID(0), FirstAttempt: true}))
+		healLink()
+		healNode()
+		director{t, s.world}.runStep("backup", func(ctx context.Context) error {
+			r, _, err := readBackupRecord(ctx, &adminNetwork{w: s.world, name: "backup"}, s.subject)
+			if err == nil && !r.HasNotice(old.WriteID) {
+				t.Error("the backup lacks the notice")
+			}
+			return err
+		})
+	})
+}

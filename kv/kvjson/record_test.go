@@ -48,6 +48,9 @@ func anyRecord(t *rapid.T) (r kv.Record, values []byte) {
 		r, dot = r.Put(s, seen, actors.Uint64(), mint, time.Time{})
 		data[dot] = value
 	}
+	if rapid.Bool().Draw(t, "notice") {
+		r = r.WithNotice(kv.NewWriteID(now, actors.Uint64))
+	}
 	if rapid.Bool().Draw(t, "ends") {
 		r.Notes = &kv.Notes{Cut: 7}
 	}

@@ -171,7 +171,9 @@ func (res *Result) ListUnsettledIDs() (ids []kv.WriteID) {
 		}
 	}
 	for _, write := range res.Merged.IDs {
-		add(write.ID)
+		if !write.IsNotice() {
+			add(write.ID)
+		}
 	}
 	for i := range res.Merged.Live {
 		if id := res.Merged.Live[i].Value.WriteID; id.Compare(res.Merged.IDFloor) <= 0 {

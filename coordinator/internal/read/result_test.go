@@ -30,3 +30,15 @@ func TestUnsettledAttemptsFitIntoAToken(t *testing.T) {
 		}
 	}
 }
+
+// Otherwise each overwrite would add a notice of the previous notice, and these would crowd out the write IDs.
+func TestNoticeIsNoUnsettledWrite(t *testing.T) {
+	value := kv.ValueOf(nil)
+	value.WriteID = kv.NewWriteID(time.Now(), func() uint64 { return 1 })
+	res := Result{Replies: []Reply{{}}}
+	res.Merged, _ = res.Merged.Put(value, nil, 1, func() vclock.Actor { return 1 }, time.Time{})
+	res.Merged = res.Merged.WithNotice(value.WriteID)
+	if got := res.ListUnsettledIDs(); len(got) != 1 || got[0] != value.WriteID {
+		t.Errorf("the unsettled IDs are %v, want only %v", got, value.WriteID)
+	}
+}
