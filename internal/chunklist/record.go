@@ -285,11 +285,14 @@ func (rs runs) appendTo(dst []byte) []byte {
 	return dst
 }
 
+// readRuns rejects ranges that are empty or out of order, because a walk through the list would never end.
 func readRuns(rd *wire.Reader) (rs runs) {
+	lowest := uint64(frontPart + 1)
 	for range rd.Count(9, maxDecodedElements) {
 		r := run{first: rd.Uint64()}
 		r.end = r.first + rd.Uvarint()
-		rs = append(rs, r)
+		rd.RejectIf(r.first < lowest || r.end <= r.first)
+		rs, lowest = append(rs, r), r.end
 	}
 	return rs
 }
