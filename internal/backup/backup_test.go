@@ -264,3 +264,19 @@ func FuzzFiles(f *testing.F) {
 		wiretest.Decoder(func(b []byte) (backup.Record, error) { return backup.NewReader(bytes.NewReader(b)).Next() }, pack),
 	)
 }
+
+// A replica that has missed the first expiry gives the key a second one, which applies to the items written since.
+func TestSplitKeyKeepsSecondExpiry(t *testing.T) {
+	start := time.Unix(1_800_000_000, 0)
+	expire := func(actor vclock.Actor, at, end time.Duration, reach kv.Reach) kv.Record {
+		by := kv.Author{N: 3, Stamp: kv.HLC(0).Next(start.Add(at)), Session: 1, Mint: func() vclock.Actor { return actor }, Reach: reach}
+		r, _ := kv.Record{}.Expire(start.Add(end).UnixMilli(), by)
+		return r
+	}
+	own := expire(1, 0, time.Minute, kv.ReachMajority).Merge(expire(2, 2*time.Minute, time.Hour, kv.ReachMinority))
+	records := []backup.Record{{Key: kv.Key{Bucket: "b", Name: "k"}, Record: own}}
+	batches, _ := backup.SplitKey(records, kv.HLC(0).Next(start.Add(3*time.Minute)))
+	if got, want := batches[0].Expires, start.Add(time.Hour).UnixMilli(); got != want {
+		t.Errorf("the restored key expires at %d, want %d", got, want)
+	}
+}

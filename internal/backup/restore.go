@@ -64,9 +64,7 @@ func SplitKey(records []Record, now kv.HLC) (batches []KeyBatch, expired int) {
 	var since kv.HLC
 	if i := slices.IndexFunc(records, func(r Record) bool { return r.Key.Kind == 0 }); i >= 0 {
 		own := records[i].Record
-		if since = own.Over(now); kv.Instant(own.End()) > since {
-			whole.Expires = own.End()
-		}
+		since, whole.Expires = own.Over(now), own.View(false, now.Time()).Expiry()
 		whole.NeverExpires = own.Told() != 0 && own.End() == 0
 	}
 	all := len(records)

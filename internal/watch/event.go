@@ -212,8 +212,8 @@ func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
 //   - A collection is being created, and its items have not arrived yet. They will cause an event of their
 //     own.
 func showsDelete(a *coordinator.Absence) bool {
-	// True if a set-if-absent write lost against a concurrent one and was rolled back.
-	withdrawn := len(a.Own.Clock) > 0 && len(a.Own.Live) == 0 && a.Cutoff == 0
+	// True if a set-if-absent write lost against a concurrent one and was rolled back. A notice adds only a marker.
+	withdrawn := slices.ContainsFunc(a.Own.Clock, func(d vclock.Dot) bool { return !d.IsMarker() }) && len(a.Own.Live) == 0 && a.Cutoff == 0
 	return withdrawn || hasExpiryReplacedDelete(a.Own) ||
 		slices.ContainsFunc(a.Own.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindTombstone }) ||
 		slices.ContainsFunc(a.Items, func(n coordinator.ItemCount) bool { return !n.Known || n.Records > n.Shown })

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strconv"
 	"testing"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
@@ -71,5 +72,27 @@ func TestLargeCollectionTakesBoundedSpace(t *testing.T) {
 		if len(c.records) > maxItemsPerChange || len(c.digests) > 0 || !c.truncated || c.at != members {
 			t.Errorf("%d records, %d digests, truncated: %v, last change at %d", len(c.records), len(c.digests), c.truncated, c.at)
 		}
+	}
+}
+
+func TestNoticeShowsNoDelete(t *testing.T) {
+	own := kv.Record{}.WithNotice(kv.NewWriteID(time.Now(), func() uint64 { return 1 }))
+	if showsDelete(&coordinator.Absence{Own: own}) {
+		t.Error("a record that holds only a notice counts as deleted")
+	}
+}
+
+// A replica that has missed the first expiry gives the key a second one, which applies to the items written since.
+func TestSecondExpiryIsScheduled(t *testing.T) {
+	start := time.Unix(1_800_000_000, 0)
+	expire := func(actor vclock.Actor, at, end time.Duration, reach kv.Reach) kv.Record {
+		by := kv.Author{N: 3, Stamp: kv.HLC(0).Next(start.Add(at)), Session: 1, Mint: func() vclock.Actor { return actor }, Reach: reach}
+		r, _ := kv.Record{}.Expire(start.Add(end).UnixMilli(), by)
+		return r
+	}
+	own := expire(1, 0, time.Minute, kv.ReachMajority).Merge(expire(2, 2*time.Minute, time.Hour, kv.ReachMinority))
+	first := nextExpiry(own, start.UnixMilli())
+	if second := nextExpiry(own, first+1); first != start.Add(time.Minute).UnixMilli() || second != start.Add(time.Hour).UnixMilli() {
+		t.Errorf("expiries at %d and %d, want a minute and an hour after %d", first, second, start.UnixMilli())
 	}
 }

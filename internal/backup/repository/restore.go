@@ -322,7 +322,7 @@ func (v *Repository) recountExpired(ctx context.Context, x backup.Index, now tim
 		}
 		for _, r := range records {
 			end := r.Record.End()
-			expired[r.Key] = end != 0 && end <= now.UnixMilli()
+			expired[r.Key] = end != 0 && end <= now.UnixMilli() && r.Record.View(false, now).Expiry() == 0
 		}
 	}
 	before := len(out.Deleted)
