@@ -292,7 +292,8 @@ func mustKeep(present, saved kv.Record) bool {
 	if present.Home == nil && saved.Home == nil { // outside linearizable buckets, a merge keeps concurrent writes and loses nothing
 		return false
 	}
-	return !saved.Clock.Dominates(present.Clock) || present.LastAnswered().After(saved.LastAnswered()) ||
+	known := present.WithoutOverwrites(present).Clock // a restore has removed the same flags from saved
+	return !saved.Clock.Dominates(known) || present.LastAnswered().After(saved.LastAnswered()) ||
 		len(present.Pending()) > 0 && kv.CompareVersions(present, saved) != 0
 }
 
