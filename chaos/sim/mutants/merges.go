@@ -35,7 +35,7 @@ func cycleBugs() []plantedBug {
 		bySearch.plant("cycle: a delete skips its write-back", noCycle, overwrite, "	if !in.needsMajority() {\n		return back", "	if !in.needsMajority() || in.Tombstone {\n		return back"),
 		bySearch.plant("cycle: a large value is replaced without a notice", noCycle, overwrite, "back.Record = back.Record.WithNotice(id)", ""),
 		bySearch.plant("cycle: a retry ignores its notice", noCycle, retry, "&& base.HasNotice(id):", "&& false:"),
-		byScene("TestNoticeIsRestorable").plant("cycle: the ID of a notice is no UUID", "every backup can be restored",
+		byScene("TestNoticeIsRestorable").plant("cycle: the ID of a notice is not a UUID", "every backup can be restored",
 			merge, "1 << 16, 1 << 63,", "1 << 16, 3 << 62,"),
 		byScene("TestOverwriteCopiesNoLargeValue").plant("cycle: an overwrite copies the large value that it replaces", staysWritable,
 			overwrite, "usesNotices := ", "usesNotices := false && "),
