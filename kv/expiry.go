@@ -210,6 +210,15 @@ func (r Record) ExplicitEnd() int64 {
 	return explicit
 }
 
+// SecondEnd returns the expiry that a replica has set while it was missing an earlier one, in Unix milliseconds, or 0 if
+// there is none. It applies to the data that is written after the earlier expiry.
+func (r Record) SecondEnd() int64 {
+	if len(r.Live) < 2 { // fast path for a single value
+		return 0
+	}
+	return r.findOverruledEnd(r.ExplicitEnd())
+}
+
 // findExpiries decides when the key expires. It returns the results of [Record.ExplicitEnd] and [Record.End].
 func (r Record) findExpiries() (explicit, last int64) {
 	var end int64

@@ -102,7 +102,7 @@ func (v View) Expiry() int64 {
 	if end := r.End(); Instant(end) > v.Cutoff {
 		return end
 	}
-	if end := r.findOverruledEnd(r.ExplicitEnd()); Instant(end) > v.Cutoff {
+	if end := r.SecondEnd(); Instant(end) > v.Cutoff {
 		return end
 	}
 	return 0

@@ -235,9 +235,7 @@ func nextExpiry(r kv.Record, from int64) int64 {
 		}
 	}
 	consider(r.ExplicitEnd())
-	if r.HasCounterOrExpiry() { // data that is written after the key has expired can have an expiry of its own
-		consider(r.View(false, time.UnixMilli(from-1)).Expiry())
-	}
+	consider(r.SecondEnd())
 	for i := range r.Live { // each sibling has a TTL of its own
 		if s := &r.Live[i].Value; s.Kind == kv.KindValue {
 			consider(s.Expires)

@@ -1,9 +1,11 @@
 package quarantine
 
 import (
+	"math/rand/v2"
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -19,6 +21,43 @@ func TestValueAfterExpiryKeepsItsTTL(t *testing.T) {
 	for i, v := range values {
 		if got := applyKeyExpiry(r).Live[i+1].Value.Expires; got != v.want {
 			t.Errorf("%+v: the value expires at %d", v, got)
+		}
+	}
+}
+
+// Data is restored with the expiry that lies ahead of it. A key has a second one if a replica has missed the first.
+func TestRestoreKeepsNextExpiry(t *testing.T) {
+	start := time.UnixMilli(1 << 40)
+	now, end := start.Add(3*time.Minute), start.Add(time.Hour).UnixMilli()
+	expire := func(at, end time.Duration, reach kv.Reach) kv.Record {
+		by := authorAt(kv.Instant(start.Add(at).UnixMilli()))
+		by.Reach = reach
+		r, _ := kv.Record{}.Expire(start.Add(end).UnixMilli(), by)
+		return r
+	}
+	key, written := kv.Key{Bucket: "b", Name: "k"}, kv.Instant(now.UnixMilli())-1
+	counter, _, _ := kv.Record{}.Add(kv.Number{Whole: 5}, authorAt(written))
+	for name, own := range map[string]kv.Record{
+		"one expiry":   expire(0, time.Hour, kv.ReachMajority),
+		"two expiries": expire(0, time.Minute, kv.ReachMajority).Merge(expire(2*time.Minute, time.Hour, kv.ReachMinority)),
+	} {
+		restore := func(key kv.Key, old kv.Record) *fakeRequests {
+			asked := &fakeRequests{errs: []error{nil}, looked: coordinator.QueryResult{Items: make([]coordinator.Entry, 1)}}
+			w := Writer{Requests: asked, Now: func() time.Time { return now }, KeyRecord: own}
+			readValue := func(v kv.Version) ([]byte, error) { return v.Value.Inline, nil }
+			if _, err := w.Write(t.Context(), key, old, kv.NewWriteID(now, rand.Uint64), readValue); err != nil {
+				t.Fatal(err)
+			}
+			return asked
+		}
+		if ttl := restore(key, own.Merge(field(written, "v"))).ttl; now.Add(ttl).UnixMilli() != end {
+			t.Errorf("%s: the value has the TTL %v", name, ttl)
+		}
+		if ops := restore(key, own.Merge(counter)).edits[0].Ops; ops[0].Ends != end {
+			t.Errorf("%s: the counter expires at %d, want %d", name, ops[0].Ends, end)
+		}
+		if ops := restore(key.Of(kv.ItemHash, "f"), field(written, "v")).edits[0].Ops; len(ops) != 2 || ops[1].Ends != end {
+			t.Errorf("%s: the hash is restored by %+v, want an expiry at %d", name, ops, end)
 		}
 	}
 }

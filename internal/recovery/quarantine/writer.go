@@ -2,6 +2,7 @@ package quarantine
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -43,6 +44,9 @@ const (
 
 // classifySibling decides what restoring does with v, a sibling of old, given the result of a quorum read of
 // its key. It returns Restored if v must be written, because the replicas neither hold it nor have seen it.
+//
+// That includes a value that a concurrent overwrite hides. The other value may be a late duplicate of a write that v
+// has replaced, so skipping v could lose an acknowledged write.
 func classifySibling(old kv.Record, v kv.Version, got coordinator.GetResult, now time.Time) SiblingResult {
 	lives := func(o coordinator.Value) bool {
 		return o.Dot == v.Dot || !v.Value.WriteID.IsZero() && o.Value.WriteID == v.Value.WriteID
@@ -128,18 +132,18 @@ func (w Writer) Write(
 	return results, err
 }
 
-// applyKeyExpiry copies the expiry time of the whole key to each value, and returns the modified copy of the
-// record. If no expiry was set for the whole key, the record is returned unchanged. A value that was written after
-// the expiry keeps its own TTL.
+// applyKeyExpiry copies the expiry of the whole key, if one was set, to each value, and returns the modified copy of the
+// record. A value that was written after the expiry keeps its own TTL, unless the key expires a second time before that.
 func applyKeyExpiry(old kv.Record) kv.Record {
-	if old.Told() == 0 {
-		return old
-	}
-	end := old.ExplicitEnd()
+	isSet, end, second := old.Told() != 0, old.ExplicitEnd(), old.SecondEnd()
 	old.Live = slices.Clone(old.Live)
 	for i := range old.Live {
-		if v := &old.Live[i].Value; v.Kind == kv.KindValue && (end == 0 || v.Stamp < kv.Instant(end)) {
+		switch v := &old.Live[i].Value; {
+		case v.Kind != kv.KindValue:
+		case isSet && (end == 0 || v.Stamp < kv.Instant(end)):
 			v.Expires = end
+		case v.Stamp < kv.Instant(second):
+			v.Expires = min(cmp.Or(v.Expires, second), second)
 		}
 	}
 	return old
@@ -245,6 +249,7 @@ type targetState struct {
 	got           coordinator.GetResult // the result of reading the record itself
 	current       coordinator.Entry
 	expiredBefore kv.HLC // values with an earlier timestamp have expired
+	nextExpiry    int64  // when the key expires next according to its old record, in Unix milliseconds, or 0
 	keyEmpty      bool   // the key has neither a value nor any collection
 }
 
@@ -266,7 +271,8 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 	if at.current = looked.Own; key.Kind != 0 {
 		at.current, own = looked.Items[0], w.KeyRecord
 	}
-	at.expiredBefore = max(looked.Cutoff, own.Over(kv.Instant(w.Now().UnixMilli())))
+	view := own.View(false, w.Now())
+	at.expiredBefore, at.nextExpiry = max(looked.Cutoff, view.Cutoff), view.Expiry()
 	at.keyEmpty = !looked.Own.Exists && !at.current.Exists && len(looked.Kinds) == 0
 	return at, nil
 }
@@ -397,10 +403,10 @@ func (w Writer) writeIfAbsent(
 		}
 	}
 	ops := []coordinator.Op{op}
-	if end := w.KeyRecord.End(); key.Kind == 0 {
-		ops[0].Ends = old.End()
-	} else if at.keyEmpty && end != 0 {
-		ops = append(ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: end})
+	if key.Kind == 0 {
+		ops[0].Ends = at.nextExpiry
+	} else if at.keyEmpty && at.nextExpiry != 0 {
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: at.nextExpiry})
 	}
 	_, err := w.Requests.Mutate(ctx, coordinator.Mutation{Options: optionsOf(old), Key: key.Own(), Ops: ops, WriteID: id})
 	if kvErr, ok := errors.AsType[*kv.Error](err); ok && kvErr.Code == kv.CodePrecondition && kvErr.Outcome == kv.NotApplied {
