@@ -266,7 +266,7 @@ func FuzzFiles(f *testing.F) {
 }
 
 // A replica that has missed the first expiry gives the key a second one, which applies to the items written since.
-func TestSplitKeyKeepsSecondExpiry(t *testing.T) {
+func TestSecondExpiryIsRestoredAndCounted(t *testing.T) {
 	start := time.Unix(1_800_000_000, 0)
 	expire := func(actor vclock.Actor, at, end time.Duration, reach kv.Reach) kv.Record {
 		by := kv.Author{N: 3, Stamp: kv.HLC(0).Next(start.Add(at)), Session: 1, Mint: func() vclock.Actor { return actor }, Reach: reach}
@@ -278,5 +278,15 @@ func TestSplitKeyKeepsSecondExpiry(t *testing.T) {
 	batches, _ := backup.SplitKey(records, kv.HLC(0).Next(start.Add(3*time.Minute)))
 	if got, want := batches[0].Expires, start.Add(time.Hour).UnixMilli(); got != want {
 		t.Errorf("the restored key expires at %d, want %d", got, want)
+	}
+
+	key, member := records[0].Key, records[0].Key.Of(kv.ItemSet, "m")
+	added := kv.Sibling{Kind: kv.KindValue, Stamp: kv.HLC(0).Next(start.Add(2 * time.Minute))}
+	item, _ := kv.Record{}.Put(added, nil, 1, func() vclock.Actor { return 2 }, time.Time{})
+	entries := []backup.Entry{{Key: key, Outline: backup.NewOutline(key, own)}, {Key: member, Outline: backup.NewOutline(member, item)}}
+	for age, want := range map[time.Duration]bool{59 * time.Minute: true, 61 * time.Minute: false} {
+		if m := (backup.Manifest{Time: start.Add(age)}); m.TakeCensus(entries).Has(key) != want {
+			t.Errorf("after %v, a backup counts the key: %v", age, !want)
+		}
 	}
 }

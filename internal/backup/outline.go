@@ -65,6 +65,9 @@ func collectFacts(key kv.Key, r kv.Record) (f facts) {
 	case key.Kind == 0:
 		f.siblingsUntil, f.lwwUntil = findValueEnd(&r, false), findValueEnd(&r, true)
 		f.explicitEnd, f.end, f.stamp = r.ExplicitEnd(), r.End(), r.Over(0)
+		if second := r.SecondEnd(); second != 0 { // the format has room for two times, and the last two decide when the key is gone
+			f.explicitEnd, f.end = min(f.end, second), max(f.end, second)
+		}
 	case kv.HasNamedItems(key.Kind) || kv.IsChunked(key.Kind):
 		for i := range r.Live {
 			if stamp := r.Live[i].Value.Stamp; r.Shows(stamp) {

@@ -85,7 +85,9 @@ func (u Rules) findItemsDue(old, next *kv.Record, now time.Time) (due time.Time)
 	if cut := next.Over(0); cut > old.Over(0) {
 		due = cut.Time().Add(u.Skew)
 	}
-	for _, end := range [...]struct{ old, next int64 }{{old.End(), next.End()}, {old.ExplicitEnd(), next.ExplicitEnd()}} {
+	for _, end := range [...]struct{ old, next int64 }{
+		{old.End(), next.End()}, {old.ExplicitEnd(), next.ExplicitEnd()}, {old.SecondEnd(), next.SecondEnd()},
+	} {
 		isExtended := end.next > end.old && end.old > now.Add(u.Skew).UnixMilli()
 		if end.next != 0 && end.next != end.old && !isExtended {
 			due = earlierOf(due, time.UnixMilli(end.next).Add(u.Skew))

@@ -225,6 +225,9 @@ func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
 	}
 	if s.key.Kind != 0 || s.lastWriteWins {
 		l.cutoff, l.keyExpiry = own.Over(toHLC(now.Add(u.Skew))), own.End()
+		if kv.Instant(l.keyExpiry) <= l.cutoff {
+			l.keyExpiry = max(l.keyExpiry, own.SecondEnd())
+		}
 		return l
 	}
 	// Here each sibling expires by its own TTL, because no client has set an expiry on the whole key. The

@@ -2,6 +2,7 @@ package reap
 
 import (
 	"cmp"
+	"math"
 	"slices"
 	"sort"
 	"strings"
@@ -161,7 +162,7 @@ func (s *schedule) markItemsDue(own position, due time.Time) {
 
 // noteExpiry records the expiry in a key's own record.
 func (s *schedule) noteExpiry(leaf uint8, own *kv.Record) {
-	if last := max(own.Over(0), kv.Instant(own.ExplicitEnd()), kv.Instant(own.End())); last != 0 {
+	if last := own.Over(math.MaxUint64); last != 0 {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.expiries[leaf] = max(s.expiries[leaf], last)

@@ -76,6 +76,34 @@ func TestExpiryOfAKeyReachesAllItsSpans(t *testing.T) {
 	}
 }
 
+// A replica that has missed a key's expiry gives it a second one, which applies to the items written since.
+func TestSecondExpiryReachesItems(t *testing.T) {
+	for _, order := range []string{"items first", "expiry first"} {
+		t.Run(order, func(t *testing.T) {
+			p := newLargePartition(t)
+			expire := func(actor vclock.Actor, in time.Duration, reach kv.Reach) kv.Record {
+				by := kv.Author{N: 3, Stamp: toHLC(p.now), Session: 1, Mint: func() vclock.Actor { return actor }, Reach: reach}
+				r, _ := kv.Record{}.Expire(p.now.Add(in).UnixMilli(), by)
+				return r
+			}
+			first := expire(8, time.Minute, kv.ReachMajority)
+			p.putAll(1, first, p.set)
+			p.now = p.now.Add(2 * time.Minute)
+			both, item := first.Merge(expire(9, time.Hour, kv.ReachMinority)), recordOf(siblingSpec{written: p.now})
+			if order == "expiry first" {
+				p.putAll(1, recordOf(siblingSpec{written: p.now.Add(2 * time.Hour)}), p.members...) // too late for either expiry
+				p.putAll(1, both, p.set)
+				p.expectAfter(0, 0, 10)
+			}
+			p.putAll(1, item, p.members...)
+			p.expectAfter(p.reaper.Rescan, 0, 10)
+			p.putAll(1, both, p.set)
+			p.expectAfter(time.Minute, 0, 10)
+			p.expectAfter(time.Hour, len(p.members)+1, 10)
+		})
+	}
+}
+
 // A repair can deliver an item from before its key's cut long after the other items were collected.
 func TestItemArrivesAfterItsKeyWasCut(t *testing.T) {
 	p := newLargePartition(t)
