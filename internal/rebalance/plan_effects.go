@@ -28,7 +28,7 @@ type Share struct {
 }
 
 // A node spends time on each record that it copies, and on each of its bytes on disk. These rates per second are for an idle node
-// with two cores and more data than memory, which is when an estimate matters. See "Rebuild time" in docs/sizing.md.
+// with two slow cores and more data than memory, which is when an estimate matters. See "Rebuild time" in docs/sizing.md.
 const (
 	copyRecordRate = 50_000
 	copyByteRate   = 12e6
