@@ -210,13 +210,23 @@ func (r Record) ExplicitEnd() int64 {
 	return explicit
 }
 
-// SecondEnd returns the expiry that a replica has set while it was missing an earlier one, in Unix milliseconds, or 0 if
-// there is none. It applies to the data that is written after the earlier expiry.
+// SecondEnd returns the latest overruled expiry (see isOverruled), in Unix milliseconds, or 0 if there is none. It applies to
+// the data that is written after the key has expired for the first time, and may be earlier or later than [Record.End].
 func (r Record) SecondEnd() int64 {
 	if len(r.Live) < 2 { // fast path for a single value
 		return 0
 	}
 	return r.findOverruledEnd(r.ExplicitEnd())
+}
+
+// NextEnd returns the earlier of [Record.End] and [Record.SecondEnd] that follows the cutoff, or 0 if neither does.
+func (r Record) NextEnd(cutoff HLC) (next int64) {
+	for _, end := range [...]int64{r.End(), r.SecondEnd()} {
+		if Instant(end) > cutoff && (next == 0 || end < next) {
+			next = end
+		}
+	}
+	return next
 }
 
 // findExpiries decides when the key expires. It returns the results of [Record.ExplicitEnd] and [Record.End].

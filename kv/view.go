@@ -99,13 +99,7 @@ func (v View) Deleted() bool {
 func (v View) Expiry() int64 {
 	r := v.record
 	r.Live = v.stored
-	if end := r.End(); Instant(end) > v.Cutoff {
-		return end
-	}
-	if end := r.SecondEnd(); Instant(end) > v.Cutoff {
-		return end
-	}
-	return 0
+	return r.NextEnd(v.Cutoff)
 }
 
 // selectValues returns the counter's total, if there is one, and the stored values that are visible besides it.

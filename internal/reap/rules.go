@@ -195,7 +195,7 @@ type lifetime struct {
 	// cutoff is when the key last expired. Siblings written before that time count as expired. The time may
 	// be slightly in the future, because the key may already have expired on a member with a faster clock.
 	cutoff kv.HLC
-	// keyExpiry is when the key expires, in Unix milliseconds, or 0 if it does not. It applies only to
+	// keyExpiry is when the key expires next, in Unix milliseconds, or 0 if it does not. It applies only to
 	// siblings written before that time.
 	keyExpiry int64
 	// isOwnRecord is set for a key's main record, and not for the records of its collection items. The main
@@ -224,10 +224,8 @@ func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
 		return l
 	}
 	if s.key.Kind != 0 || s.lastWriteWins {
-		l.cutoff, l.keyExpiry = own.Over(toHLC(now.Add(u.Skew))), own.End()
-		if kv.Instant(l.keyExpiry) <= l.cutoff {
-			l.keyExpiry = max(l.keyExpiry, own.SecondEnd())
-		}
+		l.cutoff = own.Over(toHLC(now.Add(u.Skew)))
+		l.keyExpiry = own.NextEnd(l.cutoff)
 		return l
 	}
 	// Here each sibling expires by its own TTL, because no client has set an expiry on the whole key. The

@@ -37,12 +37,16 @@ func TestRestoreKeepsNextExpiry(t *testing.T) {
 	}
 	key, written := kv.Key{Bucket: "b", Name: "k"}, kv.Instant(now.UnixMilli())-1
 	counter, _, _ := kv.Record{}.Add(kv.Number{Whole: 5}, authorAt(written))
+	twice := expire(0, time.Minute, kv.ReachMajority).Merge(expire(2*time.Minute, time.Hour, kv.ReachMinority))
+	lasting := field(written-1, "7")
+	lasting.Live[0].Value.Expires = end + 1000
 	for name, own := range map[string]kv.Record{
-		"one expiry":   expire(0, time.Hour, kv.ReachMajority),
-		"two expiries": expire(0, time.Minute, kv.ReachMajority).Merge(expire(2*time.Minute, time.Hour, kv.ReachMinority)),
+		"one expiry":                    expire(0, time.Hour, kv.ReachMajority),
+		"two expiries":                  twice,
+		"two expiries and a longer TTL": twice.Merge(lasting),
 	} {
 		restore := func(key kv.Key, old kv.Record) *fakeRequests {
-			asked := &fakeRequests{errs: []error{nil}, looked: coordinator.QueryResult{Items: make([]coordinator.Entry, 1)}}
+			asked := &fakeRequests{errs: []error{nil, nil}, looked: coordinator.QueryResult{Items: make([]coordinator.Entry, 1)}}
 			w := Writer{Requests: asked, Now: func() time.Time { return now }, KeyRecord: own}
 			readValue := func(v kv.Version) ([]byte, error) { return v.Value.Inline, nil }
 			if _, err := w.Write(t.Context(), key, old, kv.NewWriteID(now, rand.Uint64), readValue); err != nil {
@@ -58,6 +62,22 @@ func TestRestoreKeepsNextExpiry(t *testing.T) {
 		}
 		if ops := restore(key.Of(kv.ItemHash, "f"), field(written, "v")).edits[0].Ops; len(ops) != 2 || ops[1].Ends != end {
 			t.Errorf("%s: the hash is restored by %+v, want an expiry at %d", name, ops, end)
+		}
+	}
+}
+
+// The collections of a key expire with its counter, so a restore must not give them the counter's old expiry.
+func TestRestoredCounterKeepsExpiryOfLiveCollections(t *testing.T) {
+	old, _, _ := kv.Record{}.Add(kv.Number{Whole: 5}, authorAt(5))
+	old, _ = old.Expire(1<<41, authorAt(6))
+	for _, current := range []int64{0, 1 << 42} {
+		asked := &fakeRequests{errs: []error{nil}, looked: coordinator.QueryResult{Kinds: []kv.ItemKind{kv.ItemHash}, Expiry: current}}
+		w := Writer{Requests: asked, Now: time.Now}
+		if _, err := w.Write(t.Context(), kv.Key{Bucket: "b", Name: "k"}, old, kv.NewWriteID(time.Now(), rand.Uint64), nil); err != nil {
+			t.Fatal(err)
+		}
+		if got := asked.edits[0].Ops[0].Ends; got != current {
+			t.Errorf("the key expires at %d, want %d", got, current)
 		}
 	}
 }

@@ -30,8 +30,8 @@ const (
 	Expired SiblingResult = "expired"
 	// Deletion means that the sibling is a tombstone, so there is nothing to restore.
 	Deletion SiblingResult = "delete"
-	// Conflicting means that the item or counter has a different value now, and can hold only one. The
-	// operator can set the wanted value by hand.
+	// Conflicting means that the item or counter has a different value now, or had a sibling, and can hold only
+	// one value. The operator can set the wanted value by hand.
 	Conflicting SiblingResult = "beside"
 	// NotRestorable means that the sibling is bookkeeping without a value of its own, such as a key's expiry
 	// or the receipt of an increment.
@@ -45,8 +45,8 @@ const (
 // classifySibling decides what restoring does with v, a sibling of old, given the result of a quorum read of
 // its key. It returns Restored if v must be written, because the replicas neither hold it nor have seen it.
 //
-// That includes a value that a concurrent overwrite hides. The other value may be a late duplicate of a write that v
-// has replaced, so skipping v could lose an acknowledged write.
+// It also restores a value that a concurrent overwrite hides, because that overwrite may be the late duplicate of a
+// write that v has replaced.
 func classifySibling(old kv.Record, v kv.Version, got coordinator.GetResult, now time.Time) SiblingResult {
 	lives := func(o coordinator.Value) bool {
 		return o.Dot == v.Dot || !v.Value.WriteID.IsZero() && o.Value.WriteID == v.Value.WriteID
@@ -132,8 +132,8 @@ func (w Writer) Write(
 	return results, err
 }
 
-// applyKeyExpiry copies the expiry of the whole key, if one was set, to each value, and returns the modified copy of the
-// record. A value that was written after the expiry keeps its own TTL, unless the key expires a second time before that.
+// applyKeyExpiry returns a copy of the record in which each value expires by itself when it would have expired with the key.
+// A value that was written after the key's expiry keeps its own TTL, unless [kv.Record.SecondEnd] cuts that short.
 func applyKeyExpiry(old kv.Record) kv.Record {
 	isSet, end, second := old.Told() != 0, old.ExplicitEnd(), old.SecondEnd()
 	old.Live = slices.Clone(old.Live)
@@ -249,7 +249,7 @@ type targetState struct {
 	got           coordinator.GetResult // the result of reading the record itself
 	current       coordinator.Entry
 	expiredBefore kv.HLC // values with an earlier timestamp have expired
-	nextExpiry    int64  // when the key expires next according to its old record, in Unix milliseconds, or 0
+	nextExpiry    int64  // when the restored data must expire, in Unix milliseconds, or 0
 	keyEmpty      bool   // the key has neither a value nor any collection
 }
 
@@ -273,7 +273,9 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 	}
 	view := own.View(false, w.Now())
 	at.expiredBefore, at.nextExpiry = max(looked.Cutoff, view.Cutoff), view.Expiry()
-	at.keyEmpty = !looked.Own.Exists && !at.current.Exists && len(looked.Kinds) == 0
+	if at.keyEmpty = !looked.Own.Exists && !at.current.Exists && len(looked.Kinds) == 0; !at.keyEmpty {
+		at.nextExpiry = looked.Expiry // the old expiry would remove the key's current data too
+	}
 	return at, nil
 }
 
@@ -339,8 +341,13 @@ func (w Writer) writeSingle(
 		return nil, err
 	}
 	results := make([]SiblingResult, len(old.Live))
+	// A counter is restored as one sum, which would swallow a concurrent value.
+	unseen := old.Replace(func(v kv.Version) bool { return at.hasSeen(old, v) })
+	hasSibling := key.Kind == 0 && unseen.View(w.LastWriteWins, w.Now()).Count() > 1
 	for i, v := range old.Live {
-		results[i] = at.classifySibling(old, v, id)
+		if results[i] = at.classifySibling(old, v, id); results[i] == Restored && hasSibling {
+			results[i] = Conflicting
+		}
 	}
 	if slices.Contains(results, Restored) {
 		instead, err := w.writeIfAbsent(ctx, key, siblingsToRestore(old, results), id, at, value)

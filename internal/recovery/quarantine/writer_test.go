@@ -160,6 +160,9 @@ func TestWriteSingle(t *testing.T) {
 		"a number that was added to": {key: item, old: added, want: []SiblingResult{Restored, Restored}, written: "17", ops: 1},
 		"a counter":                  {key: key, old: counter, want: []SiblingResult{Restored, Restored}, written: "12", ops: 1},
 		"a counter beside another":   {key: key, old: counter, shown: shown(9, "12"), want: []SiblingResult{Conflicting, Conflicting}},
+		"a counter with a sibling": {
+			key: key, old: added.Merge(field(7, "80")), want: []SiblingResult{Replaced, Conflicting, Conflicting},
+		},
 		"a counter that has advanced": {
 			key: key, old: counter, shown: shown(9, "40"), seen: counter.Clock,
 			want: []SiblingResult{AlreadyPresent, AlreadyPresent},
