@@ -129,6 +129,7 @@ func TestMixedRegressionSeeds(t *testing.T) {
 
 		1798804884004643: "sim: the checker expected a node to leave although it held a sloppy write for the member that was down",
 		1798806608006675: "watch: a former home's uncommitted write counted as delivered, and took effect later",
+		1799081370000313: "watch: one replica's history raised doubts about another partition, whose replica was never asked",
 	} {
 		p := plan.DrawMixed(seed)
 		p.Seed += delayOffsets[seed]

@@ -150,11 +150,17 @@ func (s *scan) checkHistories(ctx context.Context, replies map[kv.NodeID]ScanRep
 	isLogged := func(id kv.NodeID) bool { return !slices.Contains(unlogged, id) }
 	first, limit := s.nodes.PartitionRange(s.bucket)
 	v, unasked := s.c.checkResume(first, limit, owners, histories, isLogged)
-	if unasked = slices.DeleteFunc(unasked, s.isSilent); len(unasked) > 0 {
+	// A reply can raise doubts about another partition, which only that partition's replicas can settle.
+	for tried := []kv.NodeID(nil); ; {
+		unasked = slices.DeleteFunc(unasked, func(id kv.NodeID) bool { return s.isSilent(id) || slices.Contains(tried, id) })
+		if len(unasked) == 0 {
+			break
+		}
+		tried = append(tried, unasked...)
 		call, cancel := context.WithTimeout(ctx, s.addDistance(pollGrace))
-		defer cancel()
 		maps.Copy(histories, extractHistories(s.requestHistories(call, unasked)))
-		v, _ = s.c.checkResume(first, limit, owners, histories, isLogged)
+		cancel()
+		v, unasked = s.c.checkResume(first, limit, owners, histories, isLogged)
 	}
 	switch {
 	case ctx.Err() != nil:

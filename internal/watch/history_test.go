@@ -2,6 +2,7 @@ package watch
 
 import (
 	"context"
+	"errors"
 	"testing"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -48,6 +49,33 @@ func TestLogPassesAGapOnlyIfAReplicaVouches(t *testing.T) {
 			c.write("third")
 			if v.checkUpToDate(t, c); (v.resets == 0) != vouches {
 				t.Errorf("the watcher got %d resets; a replica vouches for its cursor: %t", v.resets, vouches)
+			}
+		})
+	}
+}
+
+// oneReplicaEach is a cluster in which member p+1 is the only replica of partition p.
+type oneReplicaEach struct{ *cluster }
+
+func (oneReplicaEach) Partitions() int { return 3 }
+
+func (oneReplicaEach) PartitionRange(string) (first, end int) { return 0, 3 }
+
+func (oneReplicaEach) Owners(_ string, p uint16) []kv.NodeID { return []kv.NodeID{kv.NodeID(p) + 1} }
+
+// Each member has a gap in the partition of the next one. So each reply raises a doubt that only another member can settle.
+func TestDoubtsAreFollowedUntilSettled(t *testing.T) {
+	for down, want := range map[kv.NodeID]error{0: nil, 3: errUnavailable} {
+		withHub(t, func(ctx context.Context, c *cluster, w *Hub) {
+			c.setDown(down)
+			c.scanned = func(member kv.NodeID, _ ScanRequest, r *ScanReply) error {
+				r.History.Gaps = map[uint16]kv.Moment{uint16(member): r.Until + 1}
+				return nil
+			}
+			w.nodes = oneReplicaEach{c}
+			s := &scan{Hub: w, bucket: "b", c: c.cursor(), isSilent: func(kv.NodeID) bool { return false }}
+			if err := s.checkHistories(ctx, s.requestHistories(ctx, []kv.NodeID{1}), nil); !errors.Is(err, want) {
+				t.Errorf("with member %d down, the result is %v, want %v", down, err, want)
 			}
 		})
 	}

@@ -31,6 +31,13 @@ func watchBugs() []plantedBug {
 			new:  "g.N = max(g.N, few.N)",
 		},
 		{
+			name: "a resumed watch asks for histories only once", breaks: "a watcher resumes or is reset while all replicas are up",
+			pkg: "./chaos/sim", test: "TestMixedRegressionSeeds",
+			file: "internal/watch/history.go",
+			old:  "if len(unasked) == 0 {",
+			new:  "if len(unasked) == 0 || tried != nil {",
+		},
+		{
 			name: "the log vouches for a delete that a scan skips", breaks: "a watcher that may have missed a delete is reset",
 			pkg: "./internal/watch", test: "TestScanMustNotSkipACollectedDelete",
 			file: "internal/watch/history.go",
