@@ -187,6 +187,9 @@ func (s *Rebalancer) runOnce(ctx context.Context) time.Duration {
 			next = s.advanceChange(ctx, situation, pending)
 		case !s.syncWithLeader(ctx, leader):
 			next = followInterval
+			if situation.ignoresWithdrawalsFrom(leader) { // the leader may know of a withdrawal that only another member can confirm
+				s.Poll(ctx, view.Members())
+			}
 		case !idle:
 			next = max(followInterval, pollInterval(len(pending.Members()), s.Progress().Stalled))
 		}

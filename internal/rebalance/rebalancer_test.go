@@ -223,6 +223,54 @@ func TestStaleProposal(t *testing.T) {
 	})
 }
 
+// reconcilingNode is a [fakeNode] that rejects withdrawals as a real node does.
+type reconcilingNode struct{ *fakeNode }
+
+func (h reconcilingNode) Sync(_ context.Context, id kv.NodeID) (Status, error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	o := h.nodes[id]
+	o.view, _ = o.prospect.Reconcile(o.view, h.view, o.id, h.id) // an error leaves the view unchanged
+	h.view, _ = h.prospect.Reconcile(h.view, o.view, h.id, o.id)
+	if h.view.Digest() != o.view.Digest() {
+		return Status{}, errNotConverged
+	}
+	return Status{}, nil
+}
+
+// Node 1 is absent from a layout, but returns in time to lead its adoption. Node 2 has withdrawn the layout meanwhile, and tells
+// only the leader. The other members do not accept that news from an absent member.
+func TestWithdrawalThatOnlyAnAbsentLeaderPassesOn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newFakeCluster(t, 5, 5)
+		old := w.nodes[1].view
+		planned, planErr := old.Succeed(old.Members())
+		next, _ := old.Bypass(planned, ring.Outage{Absent: []kv.NodeID{1}})
+		adopted, adoptErr := old.With(next)
+		withdrawn, withdrawErr := old.Withdraw(next)
+		if err := errors.Join(planErr, adoptErr, withdrawErr); err != nil {
+			t.Fatal(err)
+		}
+		var running sync.WaitGroup
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		for id, h := range w.nodes {
+			if h.view = adopted; id <= 2 {
+				h.view = withdrawn
+			}
+		}
+		for id, h := range w.nodes {
+			running.Go(func() { New(Config{Self: id, Layouts: reconcilingNode{h}, Log: zap.NewNop()}).Run(ctx) })
+		}
+		running.Wait()
+		for id, h := range w.nodes {
+			if h.view.Digest() != withdrawn.Digest() {
+				t.Errorf("node %d still uses the withdrawn layout", id)
+			}
+		}
+	})
+}
+
 // A topology change must wait for a member that is down, and then continue even though another member now
 // leads it.
 func TestAChangeWaitsForAMember(t *testing.T) {

@@ -134,6 +134,14 @@ func (s Situation) chooseLeader(alive func(kv.NodeID) bool) kv.NodeID {
 	return 0
 }
 
+// ignoresWithdrawalsFrom reports whether this node has adopted a layout whose withdrawal it would not accept from the given node
+// (see [ring.Prospect.Reconcile]).
+func (s Situation) ignoresWithdrawalsFrom(id kv.NodeID) bool {
+	_, isMember := s.View.Member(id)
+	isAbsent := slices.ContainsFunc(s.View.Active(), func(l *ring.Layout) bool { return l.IsAbsent(id) })
+	return len(s.View.Active()) > 1 && (!isMember || isAbsent)
+}
+
 // isIdle reports whether no topology change is in progress.
 func (s Situation) isIdle() bool {
 	return len(s.View.Active()) <= 1 && s.Prospect.Under(s.View).Proposed == nil &&

@@ -116,6 +116,13 @@ func layoutBugs() []plantedBug {
 			pkg:  "./internal/rebalance", test: "TestSyncWithOverruledNode",
 		},
 		{
+			name: "members sync only with an absent leader", breaks: "all members agree on the layouts once faults are over",
+			file: "internal/rebalance/rebalancer.go",
+			old:  "situation.ignoresWithdrawalsFrom(leader)",
+			new:  "false",
+			pkg:  "./chaos/sim", test: "TestWatchedRegressionSeeds",
+		},
+		{
 			name: "a non-member's withdrawal counts after adoption", breaks: "no member returns to a retired layout",
 			file: "ring/withdrawal.go",
 			old:  "own.IsRevertedBy(in)",
