@@ -27,6 +27,8 @@ func TestCheckEffects(t *testing.T) {
 	}
 	put, weakPut, shortPut := write(plan.Write, 2, 0), write(plan.Write, 1, 0), write(plan.Write, 2, short)
 	remove, weakRemove, persist := write(plan.Delete, 2, 0), write(plan.Delete, 1, 0), write(plan.Expire, 2, 0)
+	expire := write(plan.Expire, 2, short)
+	sibling := func(w int) Operation { return Operation{Op: plan.Op{Kind: plan.Write, W: w, TTL: time.Hour}} }
 	sees, misses := inSession(read(1, 0)), inSession(read(1))
 	for _, tt := range []struct {
 		name, want string
@@ -40,10 +42,13 @@ func TestCheckEffects(t *testing.T) {
 		{"a delete misses a value with w=1", "", []Operation{weakPut, remove, read(3, 0)}},
 		{"a session misses what it has read", "session overwrite", []Operation{weakPut, sees, inSession(remove), sees}},
 		{"a value expires", "", []Operation{shortPut, sees, misses}},
-		{"an overwritten expiry removes a value", "freshness", []Operation{put, write(plan.Expire, 2, short), put, read(2)}},
+		{"an overwritten expiry removes a value", "freshness", []Operation{put, expire, put, read(2)}},
 		{"an overwritten expiry keeps a value", "expiry", []Operation{put, persist, shortPut, read(2, 2), read(2, 2)}},
 		{"an extended value expires", "monotonic", []Operation{shortPut, persist, sees, misses}},
 		{"a value returns to a session", "monotonic", []Operation{put, sees, weakRemove, misses, sees}},
+		{"a sibling with w=1 extends the key's expiry", "", []Operation{put, sees, expire, sibling(1), misses, sees}},
+		{"a sibling with w=2 has extended it in time", "monotonic", []Operation{put, sees, expire, sibling(2), misses, sees}},
+		{"a sibling has no expiry to extend", "monotonic", []Operation{put, sees, weakRemove, sibling(1), misses, sees}},
 	} {
 		h := NewHistory(plan.Plan{Mix: &plan.Mix{}}, func() time.Duration { return 0 })
 		for i, o := range tt.ops {
