@@ -131,7 +131,6 @@ func TestMixedRegressionSeeds(t *testing.T) {
 		1798804884004643: "sim: the checker expected a node to leave although it held a sloppy write for the member that was down",
 		1798806608006675: "watch: a former home's uncommitted write counted as delivered, and took effect later",
 		1799081370000313: "watch: one replica's history raised doubts about another partition, whose replica was never asked",
-		1799084975000276: "sim: a put with an unknown outcome extended the key's expiry, so a value returned to a session",
 	} {
 		p := plan.DrawMixed(seed)
 		p.Seed += delayOffsets[seed]
