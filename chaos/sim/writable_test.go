@@ -278,6 +278,25 @@ func TestFallbackReplacesDeadReplica(t *testing.T) {
 	}
 }
 
+// TestFailedFallbackAwaitsSlowReplica is like [TestFallbackReplacesDeadReplica], but the other replicas stay connected and refuse the
+// write. The fallback node may then take the place of the only replica that can store it.
+func TestFailedFallbackAwaitsSlowReplica(t *testing.T) {
+	for live := range 3 {
+		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+			s.wait(stepGap)
+			survivors := []*machine{s.findForwarder(), s.replicas[live]}
+			for _, m := range s.machines {
+				if !slices.Contains(survivors, m) {
+					defer s.injectFault(plan.Fault{Kind: plan.FullDisk, Node: m.index})()
+				}
+			}
+			s.wait(stepGap)
+			s.net.Pause(s.replicas[live].id, 1500*time.Millisecond)
+			s.must(s.putThrough(survivors[0], coordinator.Put{Options: coordinator.Options{Sloppy: true, Timeout: 10 * time.Second}}))
+		})
+	}
+}
+
 // TestConcurrentOverwritesIgnoreSiblingLimit lets five overwrites read the key before any of them writes it.
 func TestConcurrentOverwritesIgnoreSiblingLimit(t *testing.T) {
 	playRenewalScene(t, bucket.Change{Policy: bucket.Siblings, Properties: bucket.Properties{MaxSiblings: 2}}, func(r *renewalScene) {

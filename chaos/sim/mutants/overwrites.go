@@ -206,6 +206,13 @@ func availabilityBugs() []plantedBug {
 			new:  "!r.Tally.HasReplied(id)",
 		},
 		{
+			name: "a fallback node's failure ends a write that a replica still coordinates", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestFailedFallbackAwaitsSlowReplica",
+			file: "coordinator/internal/write/routing.go",
+			old:  "if r.mayBeOvertaken(a) {",
+			new:  "if false {",
+		},
+		{
 			name: "a write is refused before its last candidate is tried", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestFallbackGetsItsTurn",
 			file: "coordinator/internal/write/routing.go",

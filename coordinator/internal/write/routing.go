@@ -352,7 +352,11 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	if message.LacksSpace(a.Err) {
 		r.spaceRefusals++
 	}
-	switch r.classifyFailure(a.Err) {
+	consequence := r.classifyFailure(a.Err)
+	if r.mayBeOvertaken(a) {
+		consequence = message.InDoubt
+	}
+	switch consequence {
 	case message.Final:
 		return a.Err
 	case message.InDoubt:
@@ -367,6 +371,13 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	}
 	r.refused = append(r.refused, pl.Failure(a.From.node, a.Err))
 	return nil
+}
+
+// mayBeOvertaken reports whether an attempt that is still in flight may reach w, although the attempt a has stored too few copies. A
+// fallback node does not send the write to the replica whose place it takes, and that replica may only be slow.
+func (r *router) mayBeOvertaken(a attempt) bool {
+	e, ok := errors.AsType[*kv.Error](a.Err)
+	return ok && e.Code == kv.CodeQuorumUnreached && e.Outcome == kv.Unknown && a.From.fallbackFor != 0 && r.openAttempts() > 0
 }
 
 // hasWrongClientClock reports whether err refuses a write id that no other replica would accept or remember either.
