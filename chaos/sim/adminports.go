@@ -150,7 +150,12 @@ func (n *adminNetwork) send(ctx context.Context, method, target string, content 
 // deliver serves a request, and sends exactly one result, even if the process crashes.
 func (n *adminNetwork) deliver(name string, request *http.Request, latency time.Duration, result chan<- adminResponse) {
 	w := n.w
-	m := w.machines[slices.IndexFunc(w.machines, func(m *machine) bool { return m.name == request.Host })]
+	at := slices.IndexFunc(w.machines, func(m *machine) bool { return m.name == request.Host })
+	if at < 0 { // the placeholder for a removed node has a name of its own
+		result <- noResponse(errAdminDown)
+		return
+	}
+	m := w.machines[at]
 	p := m.process
 	if p == nil || (n.isHidden != nil && n.isHidden(m)) {
 		result <- noResponse(errAdminDown)

@@ -102,6 +102,11 @@ func ExecuteLogged(t *testing.T, p plan.Plan, log io.Writer) Report {
 	t.Helper()
 	var report Report
 	synctest.Test(t, func(*testing.T) {
+		defer func() {
+			if cause := recover(); cause != nil {
+				panic(fmt.Sprintf("seed %d: %v", p.Seed, cause)) // a run of many seeds would not say which one to replay
+			}
+		}()
 		w := newWorld(p)
 		w.sched.Log = log
 		report = w.run()
