@@ -174,6 +174,13 @@ func switchBugs() []plantedBug {
 	const coordinator = "./coordinator"
 	return []plantedBug{
 		{
+			name: "a read of all receipts ignores a newer term", breaks: "a healed cluster serves every request",
+			pkg: "./chaos/sim", test: "TestWatchedRegressionSeeds",
+			file: "coordinator/internal/home/switch.go",
+			old:  "err = found.CheckHome()",
+			new:  "_ = found.CheckHome()",
+		},
+		{
 			name: "a first home reads the receipts of a quorum", breaks: "an increment counts once while homes are turned on",
 			pkg: coordinator, test: "TestHomeCountsRepeatedIncrementOnce",
 			file: "coordinator/internal/home/switch.go",

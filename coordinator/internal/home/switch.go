@@ -96,6 +96,9 @@ func (hr *homeRequest) tryAllReplicas(ctx context.Context, query *message.ItemQu
 	q := hr.quorumRequest(query)
 	q.Need, q.AwaitAll = quorum.All, true
 	found, err := hr.sq.reader.Collect(ctx, hr.pl, q.BestEffort())
+	if err == nil {
+		err = found.CheckHome() // that replica would refuse every read until this node begins a newer term
+	}
 	if err != nil {
 		return found, message.NotStarted(err)
 	}

@@ -195,12 +195,20 @@ func (res *Result) IsInAllReplies(d vclock.Dot) bool {
 	return !res.hasReplyWithout(func(r kv.Record) bool { return r.Holds(d) })
 }
 
-// shortfallError returns the error for a read that too few replicas have replied to.
-func (res *Result) shortfallError(code kv.Code) error {
+// CheckHome returns an error if a replica has refused the read because it knows of a newer home.
+func (res *Result) CheckHome() error {
 	for _, r := range res.Replies {
 		if later, ok := errors.AsType[*message.StaleHomeError](r.Err); ok {
 			return message.MarkNotRun(later)
 		}
+	}
+	return nil
+}
+
+// shortfallError returns the error for a read that too few replicas have replied to.
+func (res *Result) shortfallError(code kv.Code) error {
+	if err := res.CheckHome(); err != nil {
+		return err
 	}
 	e := res.Plan.ShortfallError(code, res.Tally)
 	e.R = res.Tally.Need()
