@@ -99,6 +99,9 @@ func (v View) Deleted() bool {
 func (v View) Expiry() int64 {
 	r := v.record
 	r.Live = v.stored
+	if end := r.End(); Instant(end) > v.Cutoff { // End goes first, because a script detects a change by comparing the result with it
+		return end
+	}
 	return r.NextEnd(v.Cutoff)
 }
 

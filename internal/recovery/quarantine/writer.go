@@ -30,8 +30,8 @@ const (
 	Expired SiblingResult = "expired"
 	// Deletion means that the sibling is a tombstone, so there is nothing to restore.
 	Deletion SiblingResult = "delete"
-	// Conflicting means that the item or counter has a different value now, or had a sibling, and can hold only
-	// one value. The operator can set the wanted value by hand.
+	// Conflicting means that the item or counter has a different value now, and can hold only one. It also applies
+	// to a counter with a concurrent value. The operator can set the wanted value by hand.
 	Conflicting SiblingResult = "beside"
 	// NotRestorable means that the sibling is bookkeeping without a value of its own, such as a key's expiry
 	// or the receipt of an increment.
@@ -271,8 +271,8 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 	if at.current = looked.Own; key.Kind != 0 {
 		at.current, own = looked.Items[0], w.KeyRecord
 	}
-	view := own.View(false, w.Now())
-	at.expiredBefore, at.nextExpiry = max(looked.Cutoff, view.Cutoff), view.Expiry()
+	cutoff := own.Over(kv.Instant(w.Now().UnixMilli()))
+	at.expiredBefore, at.nextExpiry = max(looked.Cutoff, cutoff), own.NextEnd(cutoff)
 	if at.keyEmpty = !looked.Own.Exists && !at.current.Exists && len(looked.Kinds) == 0; !at.keyEmpty {
 		at.nextExpiry = looked.Expiry // the old expiry would remove the key's current data too
 	}
@@ -342,10 +342,10 @@ func (w Writer) writeSingle(
 	}
 	results := make([]SiblingResult, len(old.Live))
 	// A counter is restored as one sum, which would swallow a concurrent value.
-	unseen := old.Replace(func(v kv.Version) bool { return at.hasSeen(old, v) })
-	hasSibling := key.Kind == 0 && unseen.View(w.LastWriteWins, w.Now()).Count() > 1
+	hasSibling := key.Kind == 0 && old.View(w.LastWriteWins, w.Now()).Count() > 1
 	for i, v := range old.Live {
-		if results[i] = at.classifySibling(old, v, id); results[i] == Restored && hasSibling {
+		results[i] = at.classifySibling(old, v, id)
+		if hasSibling && (results[i] == Restored || results[i] == Replaced) && !at.hasSeen(old, v) {
 			results[i] = Conflicting
 		}
 	}

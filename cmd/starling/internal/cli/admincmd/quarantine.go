@@ -399,7 +399,7 @@ func printRestoredRecords(p *base.Page, all []Resolution) {
 			english.Plural(idle, "record", ""))
 	}
 	if beside > 0 {
-		p.Linef("%s conflicted with a current value and stayed in quarantine: set the value that you want, then discard",
+		p.Linef("%s conflicted with another value and stayed in quarantine: set the value that you want, then discard",
 			english.Plural(beside, "record", ""))
 	}
 }
