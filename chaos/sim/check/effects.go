@@ -208,21 +208,22 @@ func (h *History) checkMonotonic(r, v *Operation) []Violation {
 // its TTL had not reached a majority yet, or if last write wins had only hidden it behind a value that may have been deleted.
 func (h *History) mayReturn(v, gone *Operation) bool {
 	return h.hasOp(v.Key, func(o *Operation) bool {
-		if h.mayExtendExpiry(o, v) {
+		if h.mayExtendExpiry(o, v, gone) {
 			return o.Begin < gone.End && (!o.HasMajority() || !o.precedes(gone))
 		}
 		return o.Kind == plan.Delete && h.plan.Mix.IsLastWriteWins() && !h.plan.Mix.Bucket.Home && h.mayBeHidden(v, gone)
 	})
 }
 
-// mayExtendExpiry reports whether the operation o may postpone the expiry of the value v. Another value's TTL does so only if an
-// expiry was set on the whole key.
-func (h *History) mayExtendExpiry(o, v *Operation) bool {
+// mayExtendExpiry reports whether the operation o may postpone the expiry of the value v, which the read gone has omitted.
+// Another value's TTL does so only if the whole key had an expiry that was due by then.
+func (h *History) mayExtendExpiry(o, v, gone *Operation) bool {
 	if o.Kind != plan.Write || o == v || h.ttlOf(o) == 0 {
 		return o.Kind == plan.Expire
 	}
 	return h.hasOp(v.Key, func(e *Operation) bool {
-		return e.Kind == plan.Expire && e.TTL > 0 && e.BeginTime+e.TTL < o.EndTime+o.Timeout+h.ttlOf(o)
+		due := e.BeginTime + e.TTL
+		return e.Kind == plan.Expire && e.TTL > 0 && due-clockError <= gone.EndTime && due < o.EndTime+o.Timeout+h.ttlOf(o)
 	})
 }
 

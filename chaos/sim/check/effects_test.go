@@ -48,6 +48,7 @@ func TestCheckEffects(t *testing.T) {
 		{"a value returns to a session", "monotonic", []Operation{put, sees, weakRemove, misses, sees}},
 		{"a sibling with w=1 extends the key's expiry", "", []Operation{put, sees, expire, sibling(1), misses, sees}},
 		{"a sibling with w=2 has extended it in time", "monotonic", []Operation{put, sees, expire, sibling(2), misses, sees}},
+		{"the expiry is not due yet", "monotonic", []Operation{put, sees, weakRemove, sibling(1), expire, misses, sees}},
 		{"a sibling has no expiry to extend", "monotonic", []Operation{put, sees, weakRemove, sibling(1), misses, sees}},
 	} {
 		h := NewHistory(plan.Plan{Mix: &plan.Mix{}}, func() time.Duration { return 0 })
