@@ -65,8 +65,8 @@ func collectFacts(key kv.Key, r kv.Record) (f facts) {
 	case key.Kind == 0:
 		f.siblingsUntil, f.lwwUntil = findValueEnd(&r, false), findValueEnd(&r, true)
 		f.explicitEnd, f.end, f.stamp = r.ExplicitEnd(), r.End(), r.Over(0)
-		// The format has room for only two of the three times. The explicit expiry can go: if it differs from End, a value that
-		// was written after it keeps the key visible.
+		// The format has room for only two of ExplicitEnd, End and SecondEnd. The first can go: if it differs from End, a value
+		// that was written after it keeps the key visible.
 		if second := r.SecondEnd(); second != 0 {
 			f.explicitEnd, f.end = min(f.end, second), max(f.end, second)
 		}

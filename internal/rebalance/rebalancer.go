@@ -187,7 +187,7 @@ func (s *Rebalancer) runOnce(ctx context.Context) time.Duration {
 			next = s.advanceChange(ctx, situation, pending)
 		case !s.syncWithLeader(ctx, leader):
 			next = followInterval
-			if situation.ignoresWithdrawalsFrom(leader) { // the leader may know of a withdrawal that only another member can confirm
+			if situation.ignoresWithdrawalsFrom(leader) { // the leader may know of a withdrawal, which counts only from a present member
 				s.Poll(ctx, view.Members())
 			}
 		case !idle:

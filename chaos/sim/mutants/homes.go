@@ -177,8 +177,8 @@ func switchBugs() []plantedBug {
 			name: "a read of all receipts ignores a newer term", breaks: "a healed cluster serves every request",
 			pkg: "./chaos/sim", test: "TestWatchedRegressionSeeds",
 			file: "coordinator/internal/home/switch.go",
-			old:  "err = found.CheckHome()",
-			new:  "_ = found.CheckHome()",
+			old:  "err = found.CheckTerm()",
+			new:  "_ = found.CheckTerm()",
 		},
 		{
 			name: "a first home reads the receipts of a quorum", breaks: "an increment counts once while homes are turned on",

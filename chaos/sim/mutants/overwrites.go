@@ -209,7 +209,7 @@ func availabilityBugs() []plantedBug {
 			name: "a fallback node's failure ends a write that a replica still coordinates", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestFailedFallbackAwaitsSlowReplica",
 			file: "coordinator/internal/write/routing.go",
-			old:  "if r.mayBeOvertaken(a) {",
+			old:  "if r.mayOutliveFallback(a) {",
 			new:  "if false {",
 		},
 		{

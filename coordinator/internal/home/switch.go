@@ -97,7 +97,7 @@ func (hr *homeRequest) tryAllReplicas(ctx context.Context, query *message.ItemQu
 	q.Need, q.AwaitAll = quorum.All, true
 	found, err := hr.sq.reader.Collect(ctx, hr.pl, q.BestEffort())
 	if err == nil {
-		err = found.CheckHome() // that replica would refuse every read until this node begins a newer term
+		err = found.CheckTerm() // a replica that knows of a newer term refuses every read until this node begins another
 	}
 	if err != nil {
 		return found, message.NotStarted(err)

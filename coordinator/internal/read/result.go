@@ -195,8 +195,8 @@ func (res *Result) IsInAllReplies(d vclock.Dot) bool {
 	return !res.hasReplyWithout(func(r kv.Record) bool { return r.Holds(d) })
 }
 
-// CheckHome returns an error if a replica has refused the read because it knows of a newer home.
-func (res *Result) CheckHome() error {
+// CheckTerm returns an error if a replica has refused a home's read because it knows of a newer term.
+func (res *Result) CheckTerm() error {
 	for _, r := range res.Replies {
 		if later, ok := errors.AsType[*message.StaleHomeError](r.Err); ok {
 			return message.MarkNotRun(later)
@@ -207,7 +207,7 @@ func (res *Result) CheckHome() error {
 
 // shortfallError returns the error for a read that too few replicas have replied to.
 func (res *Result) shortfallError(code kv.Code) error {
-	if err := res.CheckHome(); err != nil {
+	if err := res.CheckTerm(); err != nil {
 		return err
 	}
 	e := res.Plan.ShortfallError(code, res.Tally)

@@ -353,7 +353,7 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 		r.spaceRefusals++
 	}
 	consequence := r.classifyFailure(a.Err)
-	if r.mayBeOvertaken(a) {
+	if r.mayOutliveFallback(a) {
 		consequence = message.InDoubt
 	}
 	switch consequence {
@@ -373,11 +373,11 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	return nil
 }
 
-// mayBeOvertaken reports whether an attempt that is still in flight may reach w, although the attempt a has stored too few copies. A
-// fallback node does not send the write to the replica whose place it takes, and that replica may only be slow.
-func (r *router) mayBeOvertaken(a attempt) bool {
-	e, ok := errors.AsType[*kv.Error](a.Err)
-	return ok && e.Code == kv.CodeQuorumUnreached && e.Outcome == kv.Unknown && a.From.fallbackFor != 0 && r.openAttempts() > 0
+// mayOutliveFallback reports whether an attempt that is still in flight may reach w, although a fallback node has stored too few copies.
+// That node does not send the write to the replica whose place it takes, and the replica may only be slow.
+func (r *router) mayOutliveFallback(failed attempt) bool {
+	e, ok := errors.AsType[*kv.Error](failed.Err)
+	return ok && e.Code == kv.CodeQuorumUnreached && e.Outcome == kv.Unknown && failed.From.fallbackFor != 0 && r.openAttempts() > 0
 }
 
 // hasWrongClientClock reports whether err refuses a write id that no other replica would accept or remember either.
