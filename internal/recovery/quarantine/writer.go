@@ -31,7 +31,7 @@ const (
 	// Deletion means that the sibling is a tombstone, so there is nothing to restore.
 	Deletion SiblingResult = "delete"
 	// Conflicting means that the item or counter has a different value now, and can hold only one. It also applies
-	// to a counter with a concurrent value. The operator can set the wanted value by hand.
+	// to a value that is concurrent with a counter. The operator can set the wanted value by hand.
 	Conflicting SiblingResult = "beside"
 	// NotRestorable means that the sibling is bookkeeping without a value of its own, such as a key's expiry
 	// or the receipt of an increment.
@@ -341,11 +341,11 @@ func (w Writer) writeSingle(
 		return nil, err
 	}
 	results := make([]SiblingResult, len(old.Live))
-	// A counter is restored as one sum, which would swallow a concurrent value.
+	// A counter is restored as one sum. A concurrent value that this leaves out must stay in quarantine.
 	hasSibling := key.Kind == 0 && old.View(w.LastWriteWins, w.Now()).Count() > 1
 	for i, v := range old.Live {
 		results[i] = at.classifySibling(old, v, id)
-		if hasSibling && (results[i] == Restored || results[i] == Replaced) && !at.hasSeen(old, v) {
+		if hasSibling && results[i] == Replaced && !at.hasSeen(old, v) {
 			results[i] = Conflicting
 		}
 	}

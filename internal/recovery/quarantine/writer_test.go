@@ -161,7 +161,7 @@ func TestWriteSingle(t *testing.T) {
 		"a counter":                  {key: key, old: counter, want: []SiblingResult{Restored, Restored}, written: "12", ops: 1},
 		"a counter beside another":   {key: key, old: counter, shown: shown(9, "12"), want: []SiblingResult{Conflicting, Conflicting}},
 		"a counter with a sibling": {
-			key: key, old: added.Merge(field(7, "80")), want: []SiblingResult{Conflicting, Conflicting, Conflicting},
+			key: key, old: added.Merge(field(4, "80")), want: []SiblingResult{Conflicting, Restored, Restored}, written: "17", ops: 1,
 		},
 		"only the sibling of a counter is lost": {
 			key: key, old: added.Merge(field(4, "80")), shown: shown(6, "17"), seen: added.Clock,
