@@ -153,6 +153,8 @@ func TestContendedRegressionSeeds(t *testing.T) {
 		24:  "write: with a slow client clock, the retried removal of a hash field removed nothing",
 		32:  "write: with a slow client clock, a delete without an attempt number deleted nothing",
 		159: "write: two acknowledged overwrites replaced each other, and left the key empty",
+
+		1799086836509411: "write: with a fast client clock, a late first attempt at a delete with w=1 removed a later write",
 	} {
 		r := Execute(t, plan.DrawContended(seed))
 		if r.Failed() {

@@ -105,8 +105,8 @@ func overwriteBugs() []plantedBug {
 			name: "an overtaken overwrite trusts a majority of the replicas", breaks: sparesLater,
 			pkg: "./chaos/sim", test: "TestOvertakenOverwriteWaitsForAllReplicas",
 			file: "coordinator/internal/write/retry.go",
-			old:  "return in.mayBeOlderThan(overtakingTime, now) &&",
-			new:  "return false &&",
+			old:  "|| (in.mayBeOlderThan(overtakingTime, now) &&",
+			new:  "|| (false &&",
 		},
 	}
 }
@@ -211,6 +211,13 @@ func availabilityBugs() []plantedBug {
 			file: "coordinator/internal/write/routing.go",
 			old:  "if r.mayOutliveFallback(a) {",
 			new:  "if false {",
+		},
+		{
+			name: "a fast clock hides that an overwrite was overtaken", breaks: sparesLater,
+			pkg: "./chaos/sim", test: "TestContendedRegressionSeeds",
+			file: "coordinator/internal/write/retry.go",
+			old:  "(in.hasEarlyID(now) || (",
+			new:  "(false || (",
 		},
 		{
 			name: "a write is refused before its last candidate is tried", breaks: staysWritable,

@@ -199,8 +199,10 @@ func (in *Request) mayBeLate(base kv.Record, now time.Time) bool {
 }
 
 // hidesItsAge reports whether the write is a retry, or has an ID from the future. Another attempt may then be of any age.
-func (in *Request) hidesItsAge(now time.Time) bool {
-	return !in.Fresh || kv.IsEarly(in.WriteID, now.Add(-in.ClockOffset))
+func (in *Request) hidesItsAge(now time.Time) bool { return !in.Fresh || in.hasEarlyID(now) }
+
+func (in *Request) hasEarlyID(now time.Time) bool {
+	return kv.IsEarly(in.WriteID, now.Add(-in.ClockOffset))
 }
 
 // overtakingTime is how old an overwrite must be before newer writes suggest that it was delayed. On a busy key, a younger one meets
@@ -208,14 +210,15 @@ func (in *Request) hidesItsAge(now time.Time) bool {
 const overtakingTime = 100 * time.Millisecond
 
 // looksOvertaken reports whether an overwrite below a majority has read writes that may have followed an acknowledged retry of it. The
-// read has ended with a majority of the replies, but that retry may be on only one of the other replicas.
+// read has ended with a majority of the replies, but that retry may be on only one of the other replicas. If the ID comes from a
+// fast clock, any write may be the later one.
 func (in *Request) looksOvertaken(now time.Time) bool {
 	isLater := func(v kv.Version) bool {
 		id := v.Value.WriteID
 		return isAfter(v.Value.Stamp, in.issuedAt()) && (id.IsZero() || id.Issued().After(in.WriteID.Issued()))
 	}
-	return in.mayBeOlderThan(overtakingTime, now) && !in.W.IsLocal() && in.hasReadQuorum() &&
-		slices.ContainsFunc(in.PreRead.Merged.Live, isLater)
+	return !in.W.IsLocal() && in.hasReadQuorum() &&
+		(in.hasEarlyID(now) || (in.mayBeOlderThan(overtakingTime, now) && slices.ContainsFunc(in.PreRead.Merged.Live, isLater)))
 }
 
 // mayBeOlderThan reports whether another attempt may have been made more than age ago. An ID from the future hides a retry's age.
