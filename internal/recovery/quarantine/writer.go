@@ -281,23 +281,24 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 
 // classifySibling decides whether to restore v, one version of a counter or of a collection item such as a
 // hash field. old is the record from the backup or quarantine that contains v. The decision depends on the
-// value that the cluster holds now. id is the write ID of the restore.
-func (at targetState) classifySibling(old kv.Record, v kv.Version, id kv.WriteID) SiblingResult {
-	latest, _ := old.Latest(at.expiredBefore)
+// value that the cluster holds now. primary is the only value that may be written, and id is the write ID of the restore.
+func (at targetState) classifySibling(old kv.Record, v kv.Version, primary vclock.Dot, id kv.WriteID) SiblingResult {
 	value := v.Value.Kind == kv.KindValue
 	switch {
 	case v.Value.Kind == kv.KindTombstone:
 		return Deletion
 	case !value && v.Value.Kind != kv.KindTotal:
 		return NotRestorable
-	case at.containsValue(v, id):
+	case at.containsValue(v):
 		return AlreadyPresent
 	case at.hasSeen(old, v):
 		return Replaced
 	case v.Value.Stamp < at.expiredBefore:
 		return Expired
-	case value && v.Dot != latest.Dot:
+	case value && v.Dot != primary:
 		return Replaced
+	case slices.ContainsFunc(at.got.Values, func(o coordinator.Value) bool { return o.Value.WriteID == id }):
+		return AlreadyPresent // an earlier attempt at this restore has written it
 	case !at.current.Exists:
 		return Restored
 	case value && at.current.Stamp >= v.Value.Stamp:
@@ -316,11 +317,10 @@ func (at targetState) hasSeen(old kv.Record, v kv.Version) bool {
 // any of these cases:
 //
 //   - It holds the same version as v.
-//   - It was written by an earlier attempt at this restore.
 //   - It is an item with an equal value.
 //   - It is a counter whose vector clock covers v. An equal number is not enough, because it may be the sum
 //     of other increments.
-func (at targetState) containsValue(v kv.Version, id kv.WriteID) bool {
+func (at targetState) containsValue(v kv.Version) bool {
 	if v.Value.Kind == kv.KindTotal {
 		if at.current.Exists && at.got.Token.Seen.Covers(v.Dot) {
 			return true
@@ -329,7 +329,17 @@ func (at targetState) containsValue(v kv.Version, id kv.WriteID) bool {
 		s.ContentType == v.Value.ContentType && slices.Equal(s.Meta, v.Value.Meta) {
 		return true
 	}
-	return slices.ContainsFunc(at.got.Values, func(o coordinator.Value) bool { return o.Dot == v.Dot || o.Value.WriteID == id })
+	return slices.ContainsFunc(at.got.Values, func(o coordinator.Value) bool { return o.Dot == v.Dot })
+}
+
+// findPrimaryValue returns the dot of the value that readers see in an item, or that a counter's increments add to. If the
+// bucket keeps siblings, a counter's initial value need not be the latest one, and there may be none.
+func (w Writer) findPrimaryValue(key kv.Key, old kv.Record, expiredBefore kv.HLC) vclock.Dot {
+	if _, initial, isCounter := old.Counter(expiredBefore); isCounter && key.Kind == 0 && !w.LastWriteWins {
+		return initial
+	}
+	latest, _ := old.Latest(expiredBefore)
+	return latest.Dot
 }
 
 // writeSingle implements [Writer.Write] for a collection item or a counter.
@@ -343,8 +353,9 @@ func (w Writer) writeSingle(
 	results := make([]SiblingResult, len(old.Live))
 	// A counter is restored as one sum. A concurrent value that this leaves out must stay in quarantine.
 	hasSibling := key.Kind == 0 && old.View(w.LastWriteWins, w.Now()).Count() > 1
+	primary := w.findPrimaryValue(key, old, at.expiredBefore)
 	for i, v := range old.Live {
-		results[i] = at.classifySibling(old, v, id)
+		results[i] = at.classifySibling(old, v, primary, id)
 		if hasSibling && results[i] == Replaced && !at.hasSeen(old, v) {
 			results[i] = Conflicting
 		}

@@ -163,6 +163,12 @@ func TestWriteSingle(t *testing.T) {
 		"a counter with a sibling": {
 			key: key, old: added.Merge(field(4, "80")), want: []SiblingResult{Conflicting, Restored, Restored}, written: "17", ops: 1,
 		},
+		"a counter with a later sibling": {
+			key: key, old: added.Merge(field(7, "80")), want: []SiblingResult{Restored, Restored, Conflicting}, written: "17", ops: 1,
+		},
+		"increments without an initial value, and a sibling": {
+			key: key, old: counter.Merge(field(7, "80")), want: []SiblingResult{Restored, Restored, Conflicting}, written: "12", ops: 1,
+		},
 		"only the sibling of a counter is lost": {
 			key: key, old: added.Merge(field(4, "80")), shown: shown(6, "17"), seen: added.Clock,
 			want: []SiblingResult{Conflicting, Replaced, AlreadyPresent},
@@ -196,6 +202,20 @@ func TestWriteSingle(t *testing.T) {
 				t.Errorf("written: %+v; want %q", op, c.written)
 			}
 		})
+	}
+}
+
+// The first attempt at a restore has written only the counter, so its retry must not report the sibling as present.
+func TestRetriedRestoreKeepsSiblingOfCounter(t *testing.T) {
+	added, _, _ := field(5, "10").Add(kv.Number{Whole: 7}, authorAt(6))
+	id := kv.NewWriteID(time.Now(), rand.Uint64)
+	asked := &fakeRequests{values: []coordinator.Value{{Version: kv.Version{Value: kv.Sibling{WriteID: id}}}}}
+	asked.looked.Own = coordinator.Entry{Exists: true, Data: []byte("17"), Stamp: 9}
+	w := Writer{Requests: asked, Now: time.Now}
+	got, err := w.Write(t.Context(), kv.Key{Bucket: "b", Name: "k"}, added.Merge(field(7, "80")), id,
+		func(v kv.Version) ([]byte, error) { return v.Value.Inline, nil })
+	if want := []SiblingResult{AlreadyPresent, AlreadyPresent, Conflicting}; err != nil || !slices.Equal(got, want) || len(asked.edits) > 0 {
+		t.Errorf("%v, %v and %d writes; want %v and no write", got, err, len(asked.edits), want)
 	}
 }
 
