@@ -245,7 +245,7 @@ func (w *Hub) getRecord(ctx context.Context, n kv.News, holders []kv.NodeID) (co
 		MayHoldFloor: func(id kv.NodeID) bool { return slices.Contains(holders, id) },
 	}
 	got, err := w.reader.Get(ctx, g)
-	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeStale && n.NMax > 0 {
+	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeStale && n.NMax > 0 && ctx.Err() == nil {
 		g.N = int(n.NMax) // retry with the record's replication factor, which may be lower than the bucket's
 		got, err = w.reader.Get(ctx, g)
 	}
