@@ -614,3 +614,33 @@ func TestNoticeIsRestorable(t *testing.T) {
 		})
 	})
 }
+
+// TestOvertakenRemovalWaitsForAllReplicas does the same with the removal of a field, also from a fast clock. If the replica with
+// the retry stays silent, the request must still succeed, and then counts as a new one.
+func TestOvertakenRemovalWaitsForAllReplicas(t *testing.T) {
+	for _, c := range []struct{ ahead, silence time.Duration }{
+		{0, 150 * time.Millisecond}, {30 * time.Second, 150 * time.Millisecond}, {0, time.Minute}, {30 * time.Second, time.Minute},
+	} {
+		playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+			s.wait(stepGap)
+			m := coordinator.Mutation{
+				Options: coordinator.Options{W: quorum.One}, Key: s.subject, WriteID: s.newID(c.ahead),
+				Ops: []coordinator.Op{{Verb: coordinator.VerbRemove, Item: hashField(0)}},
+			}
+			remove := func(ctx context.Context, co *coordinator.Coordinator) error {
+				_, err := co.Mutate(ctx, m)
+				return err
+			}
+			heal := s.isolate(2)
+			s.must(s.callCoordinator(s.replicas[2], remove))
+			s.wait(200 * time.Millisecond)
+			s.setField(0)
+			s.stall(2, 1)
+			s.sched.Schedule(s.sched.Now()+c.silence, "resume", s.stall(2, 0))
+			heal()
+			m.First = true
+			s.must(s.callCoordinator(s.replicas[0], remove))
+			s.expectField(c.silence < time.Second)
+		})
+	}
+}

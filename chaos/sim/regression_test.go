@@ -155,6 +155,7 @@ func TestContendedRegressionSeeds(t *testing.T) {
 		159: "write: two acknowledged overwrites replaced each other, and left the key empty",
 
 		1799086836509411: "write: with a fast client clock, a late first attempt at a delete with w=1 removed a later write",
+		1799093685000687: "write: a late first attempt at the removal of a field with w=1 removed a later value",
 	} {
 		r := Execute(t, plan.DrawContended(seed))
 		if r.Failed() {

@@ -220,6 +220,13 @@ func availabilityBugs() []plantedBug {
 			new:  "(false || (",
 		},
 		{
+			name: "an overtaken change of an item trusts a majority of the replicas", breaks: sparesLater,
+			pkg: "./chaos/sim", test: "TestOvertakenRemovalWaitsForAllReplicas",
+			file: "coordinator/internal/write/preread.go",
+			old:  "q.Need != quorum.All && in.isOvertakenMutation(",
+			new:  "false && in.isOvertakenMutation(",
+		},
+		{
 			name: "a write is refused before its last candidate is tried", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestFallbackGetsItsTurn",
 			file: "coordinator/internal/write/routing.go",

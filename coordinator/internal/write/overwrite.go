@@ -101,7 +101,7 @@ func (wr *Writer) confirmRead(ctx context.Context, pl quorum.Plan, in *Request, 
 		in.isConfirmed = true
 		return nil
 	case in.needsMajority():
-	case slices.ContainsFunc(found.Merged.Live, in.isSpared) && in.mayWaitForAll(now), in.looksOvertaken(now):
+	case slices.ContainsFunc(found.Merged.Live, in.isSpared) && in.mayWaitForAll(now), in.looksOvertaken(found.Merged, now):
 		// Below a majority, only all replicas together can show that the write was never acknowledged.
 		q = q.BestEffort()
 		if q.Need, q.Sloppy, q.Suffices = quorum.All, false, nil; !in.mayBeLate(found.Merged, now) {

@@ -145,6 +145,10 @@ func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, pl
 	if err == nil && plan.refusal != nil && found.Tally.Progress() != quorum.Reached {
 		return plan.refusal
 	}
+	if err == nil && q.Need != quorum.All && in.isOvertakenMutation(wr.pool.Clock.Time()) {
+		plan.isDue, plan.query.Need, plan.query.ItemQuery = true, quorum.All, new(*plan.query.ItemQuery)
+		return nil
+	}
 	if err == nil {
 		err = wr.checkPreconditions(ctx, in, &plan.query, in.PreRead)
 	}

@@ -209,16 +209,35 @@ func (in *Request) hasEarlyID(now time.Time) bool {
 // such writes all the time, and must not wait for a silent replica because of them.
 const overtakingTime = 100 * time.Millisecond
 
-// looksOvertaken reports whether an overwrite below a majority has read writes that may have followed an acknowledged retry of it. The
-// read has ended with a majority of the replies, but that retry may be on only one of the other replicas. If the ID comes from a
-// fast clock, any write may be the later one.
-func (in *Request) looksOvertaken(now time.Time) bool {
+// looksOvertaken reports whether a write below a majority has read versions in found that may have followed an acknowledged retry of it.
+// The read has ended with a majority of the replies, but that retry may be on only one of the other replicas. If the ID comes from a
+// fast clock, any version may be the later one.
+func (in *Request) looksOvertaken(found kv.Record, now time.Time) bool {
 	isLater := func(v kv.Version) bool {
 		id := v.Value.WriteID
 		return isAfter(v.Value.Stamp, in.issuedAt()) && (id.IsZero() || id.Issued().After(in.WriteID.Issued()))
 	}
-	return !in.W.IsLocal() && in.hasReadQuorum() &&
-		(in.hasEarlyID(now) || (in.mayBeOlderThan(overtakingTime, now) && slices.ContainsFunc(in.PreRead.Merged.Live, isLater)))
+	return !in.W.IsLocal() && len(found.Live) > 0 &&
+		(in.hasEarlyID(now) || (in.mayBeOlderThan(overtakingTime, now) && slices.ContainsFunc(found.Live, isLater))) && in.hasReadQuorum()
+}
+
+// isOvertakenMutation applies [Request.looksOvertaken] to the records that a mutation below a majority changes. An increment replaces
+// nothing, so it need not find its other attempts.
+func (in *Request) isOvertakenMutation(now time.Time) bool {
+	replaces := func(op message.Op) bool {
+		return op.Verb == message.VerbSet || op.Verb == message.VerbRemove || op.Verb == message.VerbExpire
+	}
+	mayBeDelayed := in.order.mayArriveLate(in.WriteID) && (in.hasEarlyID(now) || in.mayBeOlderThan(overtakingTime, now))
+	if !in.mayMutateAlone() || !mayBeDelayed || !slices.ContainsFunc(in.Ops, replaces) || in.isMinorityRetry() {
+		return false
+	}
+	changesKey := slices.ContainsFunc(in.Ops, func(op message.Op) bool { return op.Item.Kind == 0 })
+	for i := range len(in.PreRead.Items) + 1 {
+		if (i > 0 || changesKey) && in.looksOvertaken(in.PreRead.RecordAt(i).Merged, now) {
+			return true
+		}
+	}
+	return false
 }
 
 // mayBeOlderThan reports whether another attempt may have been made more than age ago. An ID from the future hides a retry's age.
