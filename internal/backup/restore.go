@@ -35,7 +35,7 @@ type KeyBatch struct {
 	// Expires is when the key expires, in Unix milliseconds, or 0 if it does not.
 	Expires int64 `json:"expires,omitempty"`
 	// NeverExpires says that a client had turned the expiry off, so that the bucket's default TTL does not apply.
-	// With --into, it says that the key had no expiry although its bucket had a default TTL.
+	// With --into, it says that the key's bucket had a default TTL, so that whatever has no expiry was exempt from it.
 	NeverExpires bool `json:"never_expires,omitempty"`
 	// A long list or stream is split across several KeyBatch values. ListBegun is set in all but the first of
 	// them, and ListUnfinished in all but the last.

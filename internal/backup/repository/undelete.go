@@ -223,8 +223,8 @@ func (u *undeleter) restoreKey(ctx context.Context, records []backup.Record) err
 	batches, expired := backup.SplitKey(records, u.now)
 	u.out.Expired += uint64(expired)
 	for i, b := range batches {
-		if u.into != "" { // a key that its own bucket's default TTL has spared is exempt from the target's too
-			b.NeverExpires = u.hadTTL && b.Expires == 0
+		if u.into != "" { // data that its own bucket's default TTL has spared is exempt from the target's too
+			b.NeverExpires = u.hadTTL
 		}
 		if u.records+b.Count > backup.BatchRecords || u.bytes+b.Bytes() > backup.BatchBytes {
 			if err := u.flush(ctx); err != nil {

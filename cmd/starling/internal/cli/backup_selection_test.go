@@ -232,6 +232,20 @@ func TestRestoreIntoRenamedDatabase(t *testing.T) {
 	}
 }
 
+// The latest sibling has an expiry, which must not make the default TTL apply to an older one.
+func TestRestoreIntoKeepsPermanentSibling(t *testing.T) {
+	t.Parallel()
+	c := startBackupNodes(t, 1, node.RepairOptions{})
+	c.run("put", "carts/ann", "permanent", "--blind")
+	c.run("bucket", "set", "carts", "--ttl=1h")
+	c.run("put", "carts/ann", "temporary", "--blind")
+	c.createBackup()
+	c.restore("--bucket=carts", "--into=copy")
+	if got := c.try("export", "copy"); strings.Count(got.out, `"data"`) != 2 || strings.Count(got.out, `"expires"`) != 1 {
+		t.Errorf("%+v, want two values, of which one expires", got)
+	}
+}
+
 func TestRestoreKeepsExemptionFromDefaultTTL(t *testing.T) {
 	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
