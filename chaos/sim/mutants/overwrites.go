@@ -227,6 +227,13 @@ func availabilityBugs() []plantedBug {
 			new:  "false && in.isOvertakenMutation(",
 		},
 		{
+			name: "a change below a majority needs a quorum to check the key's type", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestContendedRegressionSeeds",
+			file: "coordinator/internal/write/preread.go",
+			old:  "if err != nil && in.mayMutateAlone() && o.R != quorum.One {",
+			new:  "if false {",
+		},
+		{
 			name: "a write is refused before its last candidate is tried", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestFallbackGetsItsTurn",
 			file: "coordinator/internal/write/routing.go",

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
@@ -310,8 +311,22 @@ func (wr *Writer) checkKinds(ctx context.Context, in *Request, q *read.Request, 
 		o.R = quorum.One
 	}
 	o.Sloppy = false
-	if err := wr.reader.FillKinds(ctx, o, in.Key, found); err != nil {
+	err := wr.fillKinds(ctx, in, o, found)
+	if err != nil && in.mayMutateAlone() && o.R != quorum.One {
+		o.R = quorum.One
+		err = wr.fillKinds(ctx, in, o, found)
+	}
+	if err != nil {
 		return err
 	}
 	return in.order.checkKinds(*in, found.Kinds)
+}
+
+// fillKinds sets found.Kinds, which can take another read. If the write needs no quorum, a replica that has fallen silent since the
+// first read must not use up its deadline.
+func (wr *Writer) fillKinds(ctx context.Context, in *Request, o message.Options, found *read.Result) error {
+	if in.mayMutateAlone() && o.R != quorum.One {
+		o.Timeout = fanout.ReplicaDelay(ctx, wr.pool.LongestRoundTrip(found.Plan))
+	}
+	return wr.reader.FillKinds(ctx, o, in.Key, found)
 }

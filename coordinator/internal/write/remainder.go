@@ -74,7 +74,7 @@ func (wr *Writer) countRemainder(ctx context.Context, in *Request, found read.Re
 	}
 	o := in.Options
 	o.LocalOnly, o.Sloppy, o.Session = isLocal, false, nil
-	if wr.reader.FillKinds(ctx, o, in.Key, &found) != nil { // the delete goes on, as it does without a majority
+	if wr.fillKinds(ctx, in, o, &found) != nil { // the delete goes on, as it does without a majority
 		return remainder{hasItems: true}
 	}
 	left.kinds = slices.DeleteFunc(found.Kinds, func(kind kv.ItemKind) bool { return kind == 0 })
