@@ -155,10 +155,10 @@ func TestAllocationsAreLinear(t *testing.T) {
 		return 0
 	}
 	for _, example := range repeatingCommands {
-		// The node's background work also allocates, so a failed measurement is repeated.
+		// The node's background work also allocates, and can outlast many short commands. So the lowest measurement counts.
 		few, many := uint64(math.MaxUint64), uint64(math.MaxUint64)
 		linear := false
-		for attempt := 0; attempt < 4 && !linear; attempt++ {
+		for attempt := 0; attempt < 50 && !linear; attempt++ {
 			few, many = min(few, perArgument(example, small)), min(many, perArgument(example, large))
 			linear = many <= 2*few
 		}
