@@ -644,3 +644,31 @@ func TestOvertakenRemovalWaitsForAllReplicas(t *testing.T) {
 		})
 	}
 }
+
+// TestSloppyForwardSparesLaterValue holds back a forwarded attempt at a delete that an isolated fallback node has acknowledged. No
+// replica knows of that acknowledgment when the attempt arrives.
+func TestSloppyForwardSparesLaterValue(t *testing.T) {
+	for _, policy := range []bucket.Policy{bucket.LWW, bucket.Siblings} {
+		playOverwriteScene(t, policy, func(s *overwriteScene) {
+			s.wait(stepGap)
+			others := slices.DeleteFunc(slices.Clone(s.machines), func(m *machine) bool { return slices.Contains(s.replicas, m) })
+			var forwards []virtual.Link
+			for _, m := range s.replicas {
+				forwards = append(forwards, virtual.Link{From: others[0].id, To: m.id})
+			}
+			resume := s.net.Stall(forwards...)
+			heal := s.injectFault(plan.Fault{Kind: plan.Isolate, Node: others[1].index, For: healTimeout})
+			p := overwriteWith()
+			p.W, p.Sloppy, p.Hedge, p.WriteID = quorum.One, true, message.HedgeOff, s.newID(0)
+			s.must(s.putThrough(others[1], p))
+			s.beginPut(others[0], p)
+			s.wait(10 * time.Millisecond)
+			s.must(s.put(0, coordinator.Put{Value: []byte("later")}))
+			resume()
+			s.wait(time.Second)
+			heal()
+			s.wait(5 * time.Second)
+			s.expectValues("later")
+		})
+	}
+}

@@ -157,6 +157,7 @@ func TestContendedRegressionSeeds(t *testing.T) {
 		1799086836509411: "write: with a fast client clock, a late first attempt at a delete with w=1 removed a later write",
 		1799093685000687: "write: a late first attempt at the removal of a field with w=1 removed a later value",
 		1799095042706413: "write: a removal with w=1 timed out when a replica fell silent between its two reads",
+		1799095697707868: "write: a delayed forward of a sloppy delete removed a write that followed a fallback node's acknowledgment",
 	} {
 		r := Execute(t, plan.DrawContended(seed))
 		if r.Failed() {

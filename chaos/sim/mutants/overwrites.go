@@ -234,6 +234,13 @@ func availabilityBugs() []plantedBug {
 			new:  "if false {",
 		},
 		{
+			name: "a sloppy overwrite forgets that a fallback node may have acknowledged it", breaks: sparesLater,
+			pkg: "./chaos/sim", test: "TestSloppyForwardSparesLaterValue",
+			file: "coordinator/internal/write/overwrite.go",
+			old:  "return in.Sloppy && isAfter(",
+			new:  "return false && isAfter(",
+		},
+		{
 			name: "a write is refused before its last candidate is tried", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestFallbackGetsItsTurn",
 			file: "coordinator/internal/write/routing.go",

@@ -118,8 +118,14 @@ func (wr *Writer) confirmRead(ctx context.Context, pl quorum.Plan, in *Request, 
 		again.Kinds, in.PreRead = found.Kinds, &again
 		return nil
 	}
-	in.isConfirmed = in.needsMajority() || again.Tally.Progress() == quorum.Reached
+	in.isConfirmed = in.needsMajority() || (again.Tally.Progress() == quorum.Reached && !in.mayFollowFallback(found.Merged))
 	return in.CheckID(again.Merged, wr.pool.Clock.Time())
+}
+
+// mayFollowFallback reports whether found has a version that was written after a node forwarded this sloppy write. A fallback node may
+// have acknowledged the write in between, and no read of the replicas would show that.
+func (in *Request) mayFollowFallback(found kv.Record) bool {
+	return in.Sloppy && isAfter(found.LatestStamp(), in.forwardedAt)
 }
 
 // isUnanimous reports whether one read does the work of [Writer.confirmRead]. That is so if this node held all that was read, and
