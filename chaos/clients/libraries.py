@@ -119,6 +119,9 @@ def start_channels() -> Workload:
             await sender.group_send(room, {"type": "chat", "n": n})
         for layer, channel in members:
             received = [(await layer.receive(channel))["n"] for _ in range(3)]
+            # The library delivers a message again if a connection breaks before it has removed its backup copy.
+            if received in ([0, 0, 0], [0, 0, 1], [0, 1, 1]):
+                raise RuntimeError(f"a message has arrived twice: {received}")
             assert received == [0, 1, 2], received
         if number == 0:
             await sender.flush()
