@@ -333,9 +333,9 @@ func (at targetState) containsValue(v kv.Version) bool {
 }
 
 // findPrimaryValue returns the dot of the value that readers see in an item, or that a counter's increments add to. If the
-// bucket keeps siblings, a counter's initial value need not be the latest one, and there may be none.
+// bucket keeps siblings, or once did, a counter's initial value need not be the latest one, and there may be none.
 func (w Writer) findPrimaryValue(key kv.Key, old kv.Record, expiredBefore kv.HLC) vclock.Dot {
-	if _, initial, isCounter := old.Counter(expiredBefore); isCounter && key.Kind == 0 && !w.LastWriteWins {
+	if _, initial, isCounter := old.Counter(expiredBefore); isCounter && key.Kind == 0 && (!w.LastWriteWins || old.Crowded()) {
 		return initial
 	}
 	latest, _ := old.Latest(expiredBefore)

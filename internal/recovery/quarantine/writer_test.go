@@ -129,6 +129,9 @@ func TestWriteSingle(t *testing.T) {
 	counter, _, _ = counter.Add(kv.Number{Whole: 7}, authorAt(6))
 	both := field(5, "old").Merge(field(6, "late"))
 	added, _, _ := field(5, "10").Add(kv.Number{Whole: 7}, authorAt(6))
+	besideSiblings := authorAt(6)
+	besideSiblings.Siblings = true
+	rooted, _, _ := field(5, "10").Add(kv.Number{Whole: 7}, besideSiblings)
 	ended, _ := kv.Record{}.Expire(1<<41, authorAt(4))
 	over, _ := kv.Record{}.Expire(1000, authorAt(4))
 	shown := func(stamp kv.HLC, value string) coordinator.Entry {
@@ -144,6 +147,7 @@ func TestWriteSingle(t *testing.T) {
 		want     []SiblingResult
 		written  string // the value that must be written; empty if there must be no write
 		ops      int
+		isLWW    bool
 	}{
 		"nothing is there":      {key: item, old: field(5, "old"), want: []SiblingResult{Restored}, written: "old", ops: 1},
 		"the key had an expiry": {key: item, old: field(5, "old"), own: ended, want: []SiblingResult{Restored}, written: "old", ops: 2},
@@ -166,6 +170,9 @@ func TestWriteSingle(t *testing.T) {
 		"a counter with a later sibling": {
 			key: key, old: added.Merge(field(7, "80")), want: []SiblingResult{Restored, Restored, Conflicting}, written: "17", ops: 1,
 		},
+		"a counter with a sibling from before last write wins": {
+			key: key, old: rooted.Merge(field(7, "80")), isLWW: true, want: []SiblingResult{Restored, Restored, Replaced}, written: "17", ops: 1,
+		},
 		"increments without an initial value, and a sibling": {
 			key: key, old: counter.Merge(field(7, "80")), want: []SiblingResult{Restored, Restored, Conflicting}, written: "12", ops: 1,
 		},
@@ -186,7 +193,7 @@ func TestWriteSingle(t *testing.T) {
 			if asked.looked.Own = c.shown; c.key.Kind != 0 {
 				asked.looked = coordinator.QueryResult{Items: []coordinator.Entry{c.shown}}
 			}
-			w := Writer{Requests: asked, Now: time.Now, KeyRecord: c.own}
+			w := Writer{Requests: asked, Now: time.Now, KeyRecord: c.own, LastWriteWins: c.isLWW}
 			got, err := w.Write(t.Context(), c.key, c.old, kv.NewWriteID(time.Now(), rand.Uint64),
 				func(v kv.Version) ([]byte, error) { return v.Value.Inline, nil })
 			if err != nil || !slices.Equal(got, c.want) {
