@@ -446,3 +446,44 @@ func TestCountWithoutQuorum(t *testing.T) {
 		}
 	})
 }
+
+// changeField sets or removes a hash field of the test key, and checks the key's type as Redis commands do.
+func changeField(n *node, verb kv.Verb, o Options, id kv.WriteID) error {
+	op := Op{Verb: verb, Item: Item{Kind: kv.ItemHash, Name: "a"}}
+	_, err := n.Mutate(context.Background(), Mutation{Key: key, Options: o, WriteID: id, Precondition: PreconditionKind, Ops: []Op{op}})
+	return err
+}
+
+// The ID from a fast clock makes a removal with w=1 read a second time. That read must not give up on a slow replica, which has the
+// field, just because another is down.
+func TestSecondReadAwaitsSlowReplica(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		owners := w.owners(key)
+		owners[0].setFault(nodeFault{refused: true})
+		setErr := changeField(owners[1], VerbSet, Options{}, kv.WriteID{})
+		owners[0].setFault(nodeFault{})
+		owners[1].setFault(nodeFault{slow: 100 * time.Millisecond})
+		owners[2].setFault(nodeFault{refused: true})
+		removeErr := changeField(owners[0], VerbRemove, Options{W: One}, kv.NewWriteID(time.Now().Add(time.Minute), w.randUint64))
+		got, err := owners[0].Query(context.Background(), Query{Key: key, Items: []Item{{Kind: kv.ItemHash, Name: "a"}}})
+		if err = errors.Join(setErr, removeErr, err); err != nil || got.Items[0].Exists {
+			t.Errorf("%+v, %v; want no field", got.Items, err)
+		}
+	})
+}
+
+// Two replicas disagree whether the hash has any field, so the check of the key's type needs another read. By then, only the
+// coordinator is left.
+func TestTypeCheckBelowMajorityNeedsNoQuorum(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		owners := w.owners(key)
+		owners[1].setFault(nodeFault{refused: true})
+		setErr := changeField(owners[0], VerbSet, Options{}, kv.WriteID{})
+		owners[1].setFault(nodeFault{slow: 10 * time.Millisecond})
+		owners[2].setFault(nodeFault{refused: true})
+		defer time.AfterFunc(5*time.Millisecond, func() { owners[1].setFault(nodeFault{silent: true}) }).Stop()
+		if err := errors.Join(setErr, changeField(owners[0], VerbSet, Options{W: One}, kv.WriteID{})); err != nil {
+			t.Error(err)
+		}
+	})
+}

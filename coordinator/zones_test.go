@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"errors"
 	"slices"
 	"strconv"
 	"testing"
@@ -113,6 +114,23 @@ func TestZonesInRequests(t *testing.T) {
 			w.checkError(n.getError(Get{Options: each}), kv.CodeQuorumUnreached, "", "in zone b 0 of 2 needed, missing", "connection refused")
 			e := n.putError(withOptions(putOf("x"), each))
 			w.checkError(e, kv.CodeQuorumUnreached, kv.NotApplied, "w=each_quorum", "in zone b 0 of 2 needed")
+		}
+	})
+}
+
+// Local replicas disagree whether the hash has any field, so the check of the key's type needs another read.
+func TestTypeCheckStaysInItsZone(t *testing.T) {
+	runWorld(t, 6, func(w *world) {
+		w.setZones("aaabbb")
+		o, local := Options{N: 6, W: LocalQuorum}, w.replicasIn("a", 6)
+		for _, n := range append(w.replicasIn("b", 6), local[0]) {
+			n.setFault(nodeFault{refused: true})
+		}
+		firstErr := changeField(local[1], VerbSet, o, kv.WriteID{})
+		local[0].setFault(nodeFault{})
+		local[2].setFault(nodeFault{refused: true})
+		if err := errors.Join(firstErr, changeField(local[0], VerbSet, o, kv.WriteID{})); err != nil {
+			t.Error(err)
 		}
 	})
 }

@@ -615,8 +615,8 @@ func TestNoticeIsRestorable(t *testing.T) {
 	})
 }
 
-// TestOvertakenRemovalWaitsForAllReplicas does the same with the removal of a field, also from a fast clock. If the replica with
-// the retry stays silent, the request must still succeed, and then counts as a new one.
+// TestOvertakenRemovalWaitsForAllReplicas delivers a first attempt at the removal of a field while the only replica with its retry is
+// the last to reply. If that replica stays silent, the request must still succeed, and then counts as a new one.
 func TestOvertakenRemovalWaitsForAllReplicas(t *testing.T) {
 	for _, c := range []struct{ ahead, silence time.Duration }{
 		{0, 150 * time.Millisecond}, {30 * time.Second, 150 * time.Millisecond}, {0, time.Minute}, {30 * time.Second, time.Minute},
@@ -664,6 +664,7 @@ func TestSloppyForwardSparesLaterValue(t *testing.T) {
 			s.beginPut(others[0], p)
 			s.wait(10 * time.Millisecond)
 			s.must(s.put(0, coordinator.Put{Value: []byte("later")}))
+			s.wait(100 * time.Millisecond)
 			resume()
 			s.wait(time.Second)
 			heal()
@@ -671,4 +672,18 @@ func TestSloppyForwardSparesLaterValue(t *testing.T) {
 			s.expectValues("later")
 		})
 	}
+}
+
+// TestSloppyForwardRemovesEarlierValue deletes a value whose timestamp is later than the time of the node that forwards the delete.
+func TestSloppyForwardRemovesEarlierValue(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		s.wait(stepGap)
+		clock := s.replicas[0].process.Clock()
+		clock.Hear(clock.Now() + kv.Instant(50))
+		s.must(s.put(0, coordinator.Put{Value: []byte("earlier")}))
+		p := overwriteWith()
+		p.Sloppy = true
+		s.must(s.putThrough(s.findForwarder(), p))
+		s.expectValues()
+	})
 }

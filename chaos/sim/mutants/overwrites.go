@@ -228,7 +228,7 @@ func availabilityBugs() []plantedBug {
 		},
 		{
 			name: "a change below a majority needs a quorum to check the key's type", breaks: staysWritable,
-			pkg: "./chaos/sim", test: "TestContendedRegressionSeeds",
+			pkg: "./coordinator", test: "TestTypeCheckBelowMajorityNeedsNoQuorum",
 			file: "coordinator/internal/write/preread.go",
 			old:  "if err != nil && in.mayMutateAlone() && o.R != quorum.One {",
 			new:  "if false {",

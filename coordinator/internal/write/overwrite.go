@@ -118,14 +118,15 @@ func (wr *Writer) confirmRead(ctx context.Context, pl quorum.Plan, in *Request, 
 		again.Kinds, in.PreRead = found.Kinds, &again
 		return nil
 	}
-	in.isConfirmed = in.needsMajority() || (again.Tally.Progress() == quorum.Reached && !in.mayFollowFallback(found.Merged))
+	in.isConfirmed = in.needsMajority() || (again.Tally.Progress() == quorum.Reached && !in.mayFollowFallback(found.Merged, now))
 	return in.CheckID(again.Merged, wr.pool.Clock.Time())
 }
 
 // mayFollowFallback reports whether found has a version that was written after a node forwarded this sloppy write. A fallback node may
-// have acknowledged the write in between, and no read of the replicas would show that.
-func (in *Request) mayFollowFallback(found kv.Record) bool {
-	return in.Sloppy && isAfter(found.LatestStamp(), in.forwardedAt)
+// have acknowledged the write in between, and no read of the replicas would show that. A prompt forward does not count, because the
+// nodes' clocks differ slightly, and a delete must remove the value that its client has just written.
+func (in *Request) mayFollowFallback(found kv.Record, now time.Time) bool {
+	return in.Sloppy && isAfter(found.LatestStamp(), in.forwardedAt) && now.Sub(in.forwardedAt) >= overtakingTime
 }
 
 // isUnanimous reports whether one read does the work of [Writer.confirmRead]. That is so if this node held all that was read, and

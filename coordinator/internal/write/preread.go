@@ -147,7 +147,7 @@ func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, pl
 		return plan.refusal
 	}
 	if err == nil && q.Need != quorum.All && in.isOvertakenMutation(wr.pool.Clock.Time()) {
-		plan.isDue, plan.query.Need, plan.query.ItemQuery = true, quorum.All, new(*plan.query.ItemQuery)
+		plan.isDue, plan.query.Need, plan.query.AwaitAll, plan.query.ItemQuery = true, quorum.All, true, new(*plan.query.ItemQuery)
 		return nil
 	}
 	if err == nil {
@@ -309,6 +309,8 @@ func (wr *Writer) checkKinds(ctx context.Context, in *Request, q *read.Request, 
 	o := in.Options
 	if o.LocalOnly = q.LocalOnly; in.mayMutateAlone() && !in.hasReadQuorum() {
 		o.R = quorum.One
+	} else if in.W.IsLocal() {
+		o.R = in.W
 	}
 	o.Sloppy = false
 	err := wr.fillKinds(ctx, in, o, found)
@@ -322,10 +324,10 @@ func (wr *Writer) checkKinds(ctx context.Context, in *Request, q *read.Request, 
 	return in.order.checkKinds(*in, found.Kinds)
 }
 
-// fillKinds sets found.Kinds, which can take another read. If the write needs no quorum, a replica that has fallen silent since the
-// first read must not use up its deadline.
+// fillKinds sets found.Kinds, which can take another read. If the write needs no majority, a replica that has fallen silent since
+// the first read must not use up its deadline.
 func (wr *Writer) fillKinds(ctx context.Context, in *Request, o message.Options, found *read.Result) error {
-	if in.mayMutateAlone() && o.R != quorum.One {
+	if (in.mayMutateAlone() && o.R != quorum.One) || (in.W.IsLocal() && !o.R.IsLocal()) {
 		o.Timeout = fanout.ReplicaDelay(ctx, wr.pool.LongestRoundTrip(found.Plan))
 	}
 	return wr.reader.FillKinds(ctx, o, in.Key, found)
