@@ -102,6 +102,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1798806608013515: "watch: a collected key was written again with a smaller n, and its read failed forever",
 		1799083650500995: "rebalance: only the leader passed on a withdrawal, which does not count from an absent member",
 		1799086564000566: "home: one replica knew a newer term, and refused forever the read of all replicas that receipts need",
+		1799097447500953: "rebalance: the removal of the only node that was to stay was refused with a remedy that could not work",
 	} {
 		p := plan.Draw(seed, plan.Config{Watched: true})
 		p.Seed += delayOffsets[seed]

@@ -42,9 +42,12 @@ func (p *planner) refuseIfEmpty(members []ring.Member) (refused bool) {
 	if slices.ContainsFunc(members, func(m ring.Member) bool { return m.Weight > 0 }) {
 		return false
 	}
-	if len(members) > 0 {
+	switch {
+	case len(members) > 0:
 		p.refusef("no node would own data: give at least one node a weight of 1 or more")
-	} else {
+	case p.Kind == KindRemove && len(p.remainingMembers(p.View.Roots()[0])) > 0:
+		p.refusef("no node would be left, because the other members are leaving: keep them with starling cluster cancel, then try again")
+	default:
 		p.refusef("no node would be left: add another node first, or stop the processes to shut down the cluster")
 	}
 	return true

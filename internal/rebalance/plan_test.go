@@ -299,6 +299,14 @@ func TestRefusals(t *testing.T) {
 		{"unknown kind", newRequest("dance"), nil, `"dance"`},
 		{"all members leave", newRequest(KindLeave, "n1", "n2", "n3"), nil, "no node would be left"},
 		{
+			"the only member that would stay is removed", newRequest(KindRemove, "n3"),
+			func(k *ClusterState) {
+				*k = k.afterRequest(t, newRequest(KindLeave, "n1", "n2"))
+				k.nodeNamed("n3").Status = nil
+			},
+			"keep them with starling cluster cancel",
+		},
+		{
 			"all weights are zero",
 			ChangeRequest{Kind: KindSet, Nodes: []string{"n1", "n2", "n3"}, Weight: &none},
 			nil, "at least one node a weight",
