@@ -30,9 +30,9 @@ func (w *world) setZones(letters string) {
 	}
 }
 
-// replicasIn returns the nodes among the test key's first n replicas that are in a zone.
-func (w *world) replicasIn(zone string, n int) []*node {
-	return slices.DeleteFunc(w.owners(key)[:n], func(o *node) bool {
+// replicasIn returns the nodes among the test key's first six replicas that are in a zone.
+func (w *world) replicasIn(zone string) []*node {
+	return slices.DeleteFunc(w.owners(key)[:6], func(o *node) bool {
 		m, _ := w.nodes[0].View().Member(o.id)
 		return m.Zone != zone
 	})
@@ -122,8 +122,8 @@ func TestZonesInRequests(t *testing.T) {
 func TestTypeCheckStaysInItsZone(t *testing.T) {
 	runWorld(t, 6, func(w *world) {
 		w.setZones("aaabbb")
-		o, local := Options{N: 6, W: LocalQuorum}, w.replicasIn("a", 6)
-		for _, n := range append(w.replicasIn("b", 6), local[0]) {
+		o, local := Options{N: 6, W: LocalQuorum}, w.replicasIn("a")
+		for _, n := range append(w.replicasIn("b"), local[0]) {
 			n.setFault(nodeFault{refused: true})
 		}
 		firstErr := changeField(local[1], VerbSet, o, kv.WriteID{})
@@ -157,7 +157,7 @@ func TestNoLocalQuorum(t *testing.T) {
 func TestFallbackInZones(t *testing.T) {
 	runWorld(t, 7, func(w *world) {
 		w.setZones("aaaabbb")
-		a, b := w.replicasIn("a", 6), w.replicasIn("b", 6)
+		a, b := w.replicasIn("a"), w.replicasIn("b")
 		for _, c := range []Count{LocalQuorum, EachQuorum} {
 			o := Options{N: 6, R: c, W: c, Sloppy: true}
 			a[0].setFault(nodeFault{refused: true})

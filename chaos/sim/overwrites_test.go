@@ -652,7 +652,7 @@ func TestSloppyForwardSparesLaterValue(t *testing.T) {
 		playOverwriteScene(t, policy, func(s *overwriteScene) {
 			s.wait(stepGap)
 			others := slices.DeleteFunc(slices.Clone(s.machines), func(m *machine) bool { return slices.Contains(s.replicas, m) })
-			var forwards []virtual.Link
+			forwards := make([]virtual.Link, 0, len(s.replicas))
 			for _, m := range s.replicas {
 				forwards = append(forwards, virtual.Link{From: others[0].id, To: m.id})
 			}

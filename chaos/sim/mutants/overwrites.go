@@ -237,8 +237,8 @@ func availabilityBugs() []plantedBug {
 			name: "a sloppy overwrite forgets that a fallback node may have acknowledged it", breaks: sparesLater,
 			pkg: "./chaos/sim", test: "TestSloppyForwardSparesLaterValue",
 			file: "coordinator/internal/write/overwrite.go",
-			old:  "return in.Sloppy && isAfter(",
-			new:  "return false && isAfter(",
+			old:  "(!in.Sloppy || !isOvertaken)",
+			new:  "(true || !isOvertaken)",
 		},
 		{
 			name: "a write is refused before its last candidate is tried", breaks: staysWritable,

@@ -118,15 +118,17 @@ func (wr *Writer) confirmRead(ctx context.Context, pl quorum.Plan, in *Request, 
 		again.Kinds, in.PreRead = found.Kinds, &again
 		return nil
 	}
-	in.isConfirmed = in.needsMajority() || (again.Tally.Progress() == quorum.Reached && !in.mayFollowFallback(found.Merged, now))
+	in.isConfirmed = in.needsMajority() || in.rulesOutAcknowledgment(&again, now)
 	return in.CheckID(again.Merged, wr.pool.Clock.Time())
 }
 
-// mayFollowFallback reports whether found has a version that was written after a node forwarded this sloppy write. A fallback node may
-// have acknowledged the write in between, and no read of the replicas would show that. A prompt forward does not count, because the
-// nodes' clocks differ slightly, and a delete must remove the value that its client has just written.
-func (in *Request) mayFollowFallback(found kv.Record, now time.Time) bool {
-	return in.Sloppy && isAfter(found.LatestStamp(), in.forwardedAt) && now.Sub(in.forwardedAt) >= overtakingTime
+// rulesOutAcknowledgment reports whether a read of all replicas, which has not found the write's ID, lets a write below a majority
+// replace its whole PreRead. It does not if a sloppy write meets a version from after its forwarding, because a fallback node may have
+// acknowledged the write in between. A prompt forward is exempt: the nodes' clocks differ slightly, and a delete must remove the value
+// that its client has just written.
+func (in *Request) rulesOutAcknowledgment(all *read.Result, now time.Time) bool {
+	isOvertaken := isAfter(in.PreRead.Merged.LatestStamp(), in.forwardedAt) && now.Sub(in.forwardedAt) >= overtakingTime
+	return all.Tally.Progress() == quorum.Reached && (!in.Sloppy || !isOvertaken)
 }
 
 // isUnanimous reports whether one read does the work of [Writer.confirmRead]. That is so if this node held all that was read, and

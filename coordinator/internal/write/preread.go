@@ -146,8 +146,7 @@ func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, pl
 	if err == nil && plan.refusal != nil && found.Tally.Progress() != quorum.Reached {
 		return plan.refusal
 	}
-	if err == nil && q.Need != quorum.All && in.isOvertakenMutation(wr.pool.Clock.Time()) {
-		plan.isDue, plan.query.Need, plan.query.AwaitAll, plan.query.ItemQuery = true, quorum.All, true, new(*plan.query.ItemQuery)
+	if err == nil && plan.widenIfOvertaken(in, wr.pool.Clock.Time()) {
 		return nil
 	}
 	if err == nil {
@@ -161,6 +160,15 @@ func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, pl
 	}
 	confirm := func(ctx context.Context) error { return wr.confirmRead(ctx, pl, in, plan.query) }
 	return wr.copyOrPlanRead(ctx, pl, in, plan, in.findRarestLargeValue(wr.pool.Self), confirm)
+}
+
+// widenIfOvertaken plans one more read, of all replicas, if a mutation looks overtaken. It reports whether it has done so.
+func (plan *readPlan) widenIfOvertaken(in *Request, now time.Time) bool {
+	if q := &plan.query; q.Need != quorum.All && in.isOvertakenMutation(now) {
+		q.Need, q.AwaitAll, q.ItemQuery = quorum.All, true, new(*q.ItemQuery)
+		plan.isDue = true
+	}
+	return plan.isDue
 }
 
 // askForItems returns q as the read of the records that a mutation builds on.
