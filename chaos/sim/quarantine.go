@@ -160,14 +160,21 @@ func (w *world) checkRestoredItem(key kv.Key, old, written, final kv.Record) {
 	before, restored, after := formatSingleValue(old), formatSingleValue(written), formatSingleValue(final)
 	// A linearizable bucket stores a counter as a plain value, and the newer of two plain values wins.
 	isNewerValue := key.Kind == 0 && old.Home != nil && written.LatestStamp() > old.LatestStamp()
+	// Without a home, a procedure stores its number as a plain value. A restore then adds a sibling, as it does for any such value.
+	isSibling := key.Kind == 0 && old.Home == nil && !old.HasCounterOrExpiry() && !written.HasCounterOrExpiry() && keepsValues(final, old)
 	want, nothing := before, formatSingleValue(kv.Record{})
 	if restored != nothing {
 		want = restored
-		if before != nothing && !isNewerValue {
+		if before != nothing && !isNewerValue && !isSibling {
 			w.violatef("quarantine", "%v already had the value %s, but %s was restored as well", key, before, restored)
 		}
 	}
 	if after != want {
 		w.violatef("quarantine", "%v showed %s and %s was restored, but it now shows %s", key, before, restored, after)
 	}
+}
+
+// keepsValues reports whether after still holds every value of before.
+func keepsValues(after, before kv.Record) bool {
+	return !slices.ContainsFunc(before.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindValue && !after.Holds(v.Dot) })
 }

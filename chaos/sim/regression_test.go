@@ -103,6 +103,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1799083650500995: "rebalance: only the leader passed on a withdrawal, which does not count from an absent member",
 		1799086564000566: "home: one replica knew a newer term, and refused forever the read of all replicas that receipts need",
 		1799097447500953: "rebalance: the removal of the only node that was to stay was refused with a remedy that could not work",
+		1799097735013014: "sim: a procedure's old number was restored from quarantine, as a sibling",
 	} {
 		p := plan.Draw(seed, plan.Config{Watched: true})
 		p.Seed += delayOffsets[seed]
