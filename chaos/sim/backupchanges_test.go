@@ -174,7 +174,9 @@ func playWithPoints(
 func TestRestorePointsUnderFaults(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	var points, removals, wholeLeaves int
-	for i := range cmp.Or(*seedsFlag, runCount(8, 100)) {
+	// Few runs read a whole leaf, and which ones do depends on races at the home. So the test goes on until it has seen one.
+	const maxSeeds = 100
+	for i, seeds := uint64(0), cmp.Or(*seedsFlag, runCount(8, maxSeeds)); i < seeds || (i < maxSeeds && wholeLeaves == 0); i++ {
 		seed := *fromFlag + i
 		playWithPoints(t, seed, LinearConfig{Zones: 3, Regions: *regionsFlag}, func(t *testing.T, r *linearRun, p *restorePoint) {
 			t.Helper()
