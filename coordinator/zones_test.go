@@ -135,6 +135,30 @@ func TestTypeCheckStaysInItsZone(t *testing.T) {
 	})
 }
 
+// A sloppy change falls back to a single replica for the check of the key's type, and the coordinator is not in sync. Nothing else is
+// left to try, so that read may take until the deadline.
+func TestLastTypeCheckAwaitsSlowReplica(t *testing.T) {
+	runWorld(t, 6, func(w *world) {
+		w.setZones("aaabbb")
+		o, local := Options{N: 6, W: LocalQuorum, Sloppy: true}, w.replicasIn("a")
+		local[1].setFault(nodeFault{refused: true})
+		setErr := changeField(local[0], VerbSet, Options{N: 6, W: LocalQuorum}, kv.WriteID{})
+		for _, n := range w.replicasIn("b") {
+			n.setFault(nodeFault{refused: true})
+		}
+		local[0].setFault(nodeFault{recovering: true})
+		delayOthers := func(d time.Duration) {
+			local[1].setFault(nodeFault{slow: d})
+			local[2].setFault(nodeFault{slow: d})
+		}
+		delayOthers(10 * time.Millisecond)
+		defer time.AfterFunc(5*time.Millisecond, func() { delayOthers(400 * time.Millisecond) }).Stop()
+		if err := errors.Join(setErr, changeField(local[0], VerbSet, o, kv.WriteID{})); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 // local_quorum is refused if the contacted node has no zone or its zone has no replica. The error suggests a
 // remedy.
 func TestNoLocalQuorum(t *testing.T) {

@@ -333,9 +333,9 @@ func (wr *Writer) checkKinds(ctx context.Context, in *Request, q *read.Request, 
 }
 
 // fillKinds sets found.Kinds, which can take another read. If the write needs no majority, a replica that has fallen silent since
-// the first read must not use up its deadline.
+// the first read must not use up its deadline. A read of one replica is the last resort, so it keeps that deadline.
 func (wr *Writer) fillKinds(ctx context.Context, in *Request, o message.Options, found *read.Result) error {
-	if (in.mayMutateAlone() && o.R != quorum.One) || (in.W.IsLocal() && !o.R.IsLocal()) {
+	if o.R != quorum.One && (in.mayMutateAlone() || (in.W.IsLocal() && !o.R.IsLocal())) {
 		o.Timeout = fanout.ReplicaDelay(ctx, wr.pool.LongestRoundTrip(found.Plan))
 	}
 	return wr.reader.FillKinds(ctx, o, in.Key, found)
