@@ -176,7 +176,8 @@ func TestRestorePointsUnderFaults(t *testing.T) {
 	var points, removals, wholeLeaves int
 	// Few runs read a whole leaf, and which ones do depends on races at the home. So the test goes on until it has seen one.
 	const maxSeeds = 100
-	for i, seeds := uint64(0), cmp.Or(*seedsFlag, runCount(8, maxSeeds)); i < seeds || (i < maxSeeds && wholeLeaves == 0); i++ {
+	seeds, limit := cmp.Or(*seedsFlag, runCount(8, maxSeeds)), cmp.Or(*seedsFlag, maxSeeds)
+	for i := uint64(0); i < seeds || (i < limit && wholeLeaves == 0); i++ {
 		seed := *fromFlag + i
 		playWithPoints(t, seed, LinearConfig{Zones: 3, Regions: *regionsFlag}, func(t *testing.T, r *linearRun, p *restorePoint) {
 			t.Helper()
