@@ -118,11 +118,13 @@ def start_channels() -> Workload:
         for n in range(3):
             await sender.group_send(room, {"type": "chat", "n": n})
         for layer, channel in members:
-            received = [(await layer.receive(channel))["n"] for _ in range(3)]
+            received: list[int] = []
+            while 2 not in received:
+                received.append((await layer.receive(channel))["n"])
+            assert received == sorted(received) and set(received) == {0, 1, 2}, received
             # The library delivers a message again if a connection breaks before it has removed its backup copy.
-            if received in ([0, 0, 0], [0, 0, 1], [0, 1, 1]):
+            if len(received) > 3:
                 raise RuntimeError(f"a message has arrived twice: {received}")
-            assert received == [0, 1, 2], received
         if number == 0:
             await sender.flush()
             assert redis.from_url(URL).keys("asgi*") == []
