@@ -78,7 +78,7 @@ func (l *redisWorkload) checkBackup(ctx context.Context) time.Duration {
 		l.backups.verdict.AddViolationf("the backup from %.1f s: %v", span.Start.Seconds(), err)
 	} else {
 		l.backups.restored++
-		l.t.logf("%6.1fs    restored the backup from %.1fs to %.1fs", l.t.now().Seconds(), span.Start.Seconds(), span.End.Seconds())
+		l.t.logf("%6.1fs    the backup from %.1fs is restored into a separate cluster for checking", l.t.now().Seconds(), span.Start.Seconds())
 	}
 	return l.t.now() - span.End
 }
