@@ -154,17 +154,12 @@ func (w *world) isLastMember(m *machine) bool {
 	return gone > 0
 }
 
-// maxProgressDelay is how long the other nodes may take to learn that a node's disk has reached a newer
-// state. Only then can they notice if the disk is rolled back. The delay allows for one reporting interval,
-// one timer tick of the reporting goroutine, and one network call.
-const maxProgressDelay = time.Second
-
 // isRollbackDetectable reports whether the cluster must detect the disk rollback f before the node serves
-// requests again. The rollback must go back by at least maxProgressDelay, so that the other nodes know of a
+// requests again. The rollback must go back by at least plan.MaxProgressDelay, so that the other nodes know of a
 // later state of the disk. No other fault may have been active during that period.
 func (w *world) isRollbackDetectable(f plan.Fault) bool {
 	from := f.At - f.RollbackAge()
-	return f.RollbackAge() >= maxProgressDelay && !slices.ContainsFunc(w.plan.Faults, func(o plan.Fault) bool {
+	return f.RollbackAge() >= plan.MaxProgressDelay && !slices.ContainsFunc(w.plan.Faults, func(o plan.Fault) bool {
 		return o != f && o.At <= f.At && o.At+o.For >= from
 	})
 }

@@ -187,3 +187,35 @@ func TestEmptyMajorityLearnsReapNumbers(t *testing.T) {
 		}
 	})
 }
+
+// A fallback node hands off its copy of a value, and acknowledges no write afterwards. If its disk returns to the time before the
+// handoff, the members must notice that, because the value has been deleted and its tombstone garbage-collected.
+func TestRollbackOfIdleNodeIsDetected(t *testing.T) {
+	const short = 100 * time.Millisecond
+	repairs := core.RepairOptions{ReapEvery: short, Chapter: short, Reap: reap.Rules{After: short, IDMemory: short}}
+	directScene(t, 4, repairs, func(t *testing.T, w *world, d director) {
+		t.Helper()
+		key := w.key(0)
+		replicas, others := w.splitByOwnership(key)
+		fallback := others[0]
+		restart := w.injectCrash(plan.Fault{Kind: plan.Kill}, replicas[2])
+		d.runStep("a sloppy write", func(ctx context.Context) error {
+			_, err := replicas[0].process.Coordinator().Put(ctx, coordinator.Put{
+				Key: key, Value: []byte("deleted"), Options: coordinator.Options{W: quorum.All, Sloppy: true},
+			})
+			return err
+		})
+		w.wait(2 * plan.MaxProgressDelay)
+		fallback.snapshot = fallback.disk.Clone()
+		restart()
+		d.runUntil("the copy is handed off", w.hasConverged)
+		d.overwriteKey(replicas[0], key, "")
+		isStored := func() bool { return slices.ContainsFunc(replicas, func(m *machine) bool { return m.holdsKey(key) }) }
+		d.runUntil("the tombstone is garbage-collected", func() bool { return !isStored() })
+		w.wait(2 * plan.MaxProgressDelay)
+		d.loseDisk(fallback, plan.Rollback)
+		if w.wait(time.Minute); isStored() {
+			t.Error("the deleted value has returned")
+		}
+	})
+}

@@ -66,9 +66,9 @@ type AnnouncerConfig struct {
 	// A rollback by less than about one interval may go undetected. A longer one goes undetected while all
 	// members that know the newer value are down.
 	CheckpointInterval time.Duration
-	// Acknowledged returns the number of writes that this node has acknowledged. While that number stays the
-	// same, a disk rollback would lose no new writes, so the node sends no periodic reports.
-	Acknowledged func() uint64
+	// RecordWrites returns how many records this node has changed or removed. While that number stays the same, a
+	// disk rollback would neither lose a write nor bring back an old record, so the node sends no periodic reports.
+	RecordWrites func() uint64
 	// RegisterTimeout is how long a starting node waits for enough members to verify that its disk was not
 	// rolled back (see [HasStartQuorum]). After the timeout, a simple majority that includes the node itself
 	// is enough, although that can miss a rollback (see [HasMajority]). Zero means no timeout.
@@ -112,7 +112,7 @@ type Announcer struct {
 
 	began        time.Time // when the node began to wait for members to acknowledge its start
 	checkpointAt time.Time // when the node last incremented its rollback detection counter
-	acknowledged uint64    // number of writes that the node had acknowledged at the last increment of that counter
+	recordWrites uint64    // the result of RecordWrites at the last increment of that counter
 	failing      bool      // the last attempt to save the node's History to disk failed
 	// rivalErr reports that a second process is using this node's ID. It is set once a member's reports of
 	// that process have lasted for rivalTimeout.
@@ -163,7 +163,7 @@ func (an *Announcer) Run(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer an.calls.Wait()
 	defer cancel()
-	an.began, an.checkpointAt, an.acknowledged = time.Now(), time.Now(), an.Acknowledged()
+	an.began, an.checkpointAt, an.recordWrites = time.Now(), time.Now(), an.RecordWrites()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for ctx.Err() == nil {
@@ -273,8 +273,8 @@ func (an *Announcer) recordProgress(now time.Time, start Start, wasRegistered, r
 			msg = "enough members have registered this node's start: the node takes part in the cluster"
 		}
 		an.Log.Info(msg, zap.Bool("registered", an.Tracker.Registered()), zap.Uint64("starts", start.Number))
-	case registered && an.isCheckpointDue(now) && an.acknowledged != an.Acknowledged():
-		an.checkpointAt, an.acknowledged = now, an.Acknowledged()
+	case registered && an.isCheckpointDue(now) && an.recordWrites != an.RecordWrites():
+		an.checkpointAt, an.recordWrites = now, an.RecordWrites()
 		an.logStoreError(an.Tracker.addCheckpoint())
 	}
 }

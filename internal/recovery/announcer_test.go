@@ -108,7 +108,7 @@ func (c *cluster) startOne(m *machine) {
 	m.up.Store(l)
 	k := NewAnnouncer(AnnouncerConfig{
 		Relay:   relay,
-		Tracker: l, CheckpointInterval: checkpointInterval, Acknowledged: m.acked.Load, Log: zap.NewNop(),
+		Tracker: l, CheckpointInterval: checkpointInterval, RecordWrites: m.acked.Load, Log: zap.NewNop(),
 		Random: func() uint64 { return uint64(m.id) },
 		Announce: func(ctx context.Context, to kv.NodeID, a Announcement) (AnnounceReply, error) {
 			if c.rejectsProcess(to, m) {

@@ -142,7 +142,7 @@ func (c *Core) initAnnouncer() {
 	r.relay = &recovery.Relay{Tracker: c.ledger, Send: c.client.StoreCheckpoints, CheckpointInterval: interval}
 	r.keeper = recovery.NewAnnouncer(recovery.AnnouncerConfig{
 		Tracker: c.ledger, Announce: c.admission.announceStart, Connected: c.client.Connected, Quit: c.world.Quit, OnRollback: c.quarantineAll,
-		RegisterTimeout: o.Patience, CheckpointInterval: interval, Acknowledged: c.replica.Acknowledged,
+		RegisterTimeout: o.Patience, CheckpointInterval: interval, RecordWrites: c.store.RecordWrites,
 		Random: c.world.Random, Log: c.world.Log.Named("standing"),
 		Relay: func(ctx context.Context, via kv.NodeID, own recovery.Checkpoint) (recovery.NodeIDs, error) {
 			if via == c.id {

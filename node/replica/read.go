@@ -183,15 +183,6 @@ func (r *Replica) getRecord(slot kv.Slot) (kv.Record, error) {
 	return rec, err
 }
 
-// noteCommit handles the result of a write. It counts the write if it succeeded. If it failed on a damaged
-// record, noteCommit marks the record's Merkle tree leaf for repair.
-func (r *Replica) noteCommit(slot kv.Slot, err error) {
-	if err == nil {
-		r.acked.Add(1)
-	}
-	r.noteCorruption(slot, err)
-}
-
 // noteCorruption marks the Merkle tree leaf of a damaged record as suspect, so that it is repaired from the
 // other replicas.
 func (r *Replica) noteCorruption(slot kv.Slot, err error) {

@@ -54,7 +54,6 @@ type Replica struct {
 	homeBuckets   HomeBuckets
 	lastItems     lastItems
 	leases        message.LeaseTable
-	acked         atomic.Uint64
 	reused        atomic.Uint64
 	abortedWrites atomic.Uint64
 
@@ -154,9 +153,6 @@ func (r *Replica) Lease(req message.LeaseRequest) error {
 // that this node never made. A nonzero count means that another process is running on a copy of this node's
 // data directory.
 func (r *Replica) ReusedDots() uint64 { return r.reused.Load() }
-
-// Acknowledged returns the number of writes that this node has stored and acknowledged since it started.
-func (r *Replica) Acknowledged() uint64 { return r.acked.Load() }
 
 // needsSync reports whether a write must reach the disk before it is acknowledged. Before returning false, it
 // stores a marker that tells the node, after a crash, that acknowledged writes may have been lost.

@@ -157,7 +157,7 @@ func (a *assignCall) finish(err error) {
 			a.homeEpochs.invalidate(a.req.Slots[0].Partition)
 		}
 	}
-	a.noteCommit(a.req.Slots[0], err)
+	a.noteCorruption(a.req.Slots[0], err)
 	done := a.req.Done
 	a.recycle()
 	done(clientError(err))
@@ -303,7 +303,7 @@ func (s *storeCall) run(tx *storage.Tx) error {
 }
 
 func (s *storeCall) finish(err error) {
-	s.noteCommit(s.parts[0].slot, err)
+	s.noteCorruption(s.parts[0].slot, err)
 	if err == nil && s.conflict != nil {
 		err = s.conflict
 	}

@@ -31,3 +31,6 @@ func (r *round) reportCommitted() {
 // UnreportedChanges counts the events that may have changed records without a call of [Options.OnCommit]: disk damage and
 // failed commits. State that was derived from those calls must be rebuilt when the count rises.
 func (s *Store) UnreportedChanges() uint64 { return s.unreported.Load() }
+
+// RecordWrites returns how many records the store has changed or removed since it was opened, including fallback copies.
+func (s *Store) RecordWrites() uint64 { return s.recordWrites.Load() }

@@ -61,10 +61,10 @@ func (h *History) MayHaveLostWrites(k int) (loses bool) {
 
 // mayReappear reports whether an overwritten value is allowed to become visible again. replaced is the ID of
 // the old write, and r is the write that replaced it. This is allowed only if a disk was undetectably rolled
-// back to a snapshot that contains the old value. The run must also have garbage collection, which may have
-// removed all evidence of r by then.
+// back to a snapshot that contains the old value. The run must also have garbage collection, or compact vector
+// clocks faster than a node reports its progress. Either may have removed all evidence of r by then.
 func (h *History) mayReappear(replaced int, r *Operation) bool {
-	if !h.aging {
+	if !h.aging && !h.plan.CompactsBeforeCheckpoints() {
 		return false
 	}
 	for _, losses := range h.losses {

@@ -1,6 +1,6 @@
 package main
 
-// collectionRaceBugs lists faults of reads that overlap a round of garbage collection.
+// collectionRaceBugs lists faults of reads and rollbacks that overlap a round of garbage collection.
 func collectionRaceBugs() []plantedBug {
 	return []plantedBug{
 		{
@@ -16,6 +16,13 @@ func collectionRaceBugs() []plantedBug {
 			file: "coordinator/internal/read/get.go",
 			old:  "found.straddlesCollection()",
 			new:  "false",
+		},
+		{
+			name: "a node that only drops records takes no checkpoint", breaks: "a replaced value is gone",
+			pkg: "./chaos/sim", test: "TestRollbackOfIdleNodeIsDetected",
+			file: "node/storage/step.go",
+			old:  "r.s.recordWrites.Add(1)",
+			new:  "if !x.change.Record.Absent() {\nr.s.recordWrites.Add(1)\n}",
 		},
 	}
 }

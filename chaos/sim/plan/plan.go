@@ -293,6 +293,17 @@ func (p Plan) HasClockFaults() bool {
 // Tick is the resolution of the timestamps in write IDs and siblings.
 const Tick = time.Millisecond
 
+// MaxProgressDelay is how long the other nodes may take to learn that a node's disk has reached a newer
+// state. Only then can they notice if the disk is rolled back. The delay allows for one reporting interval,
+// one timer tick of the reporting goroutine, and one network call.
+const MaxProgressDelay = time.Second
+
+// CompactsBeforeCheckpoints reports whether a vector clock may be compacted within [MaxProgressDelay] of its last write.
+func (p Plan) CompactsBeforeCheckpoints() bool {
+	quiet := p.Repairs.Reap.FoldQuiet
+	return quiet > 0 && quiet < MaxProgressDelay
+}
+
 // ExpiryTolerance returns how early a value may expire without failing the check. It is larger in plans with
 // clock jumps, because a node that starts with a wrong clock learns the time only as precisely as message
 // delays allow.
