@@ -575,23 +575,77 @@ func TestWriteOutlastsCollectionRounds(t *testing.T) {
 	}
 }
 
-// TestOvertakenOverwriteWaitsForAllReplicas delivers a first attempt while the only replica with its retry is the last to reply.
-func TestOvertakenOverwriteWaitsForAllReplicas(t *testing.T) {
-	for _, p := range []coordinator.Put{overwriteWith(), overwriteWith("retried")} {
-		playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
-			s.wait(stepGap)
-			heal := s.isolate(2)
-			p.W, p.WriteID = quorum.One, s.newID(0)
-			s.must(s.put(2, p))
-			s.wait(200 * time.Millisecond)
-			s.must(s.put(0, coordinator.Put{Value: []byte("later")}))
-			s.stall(2, 1)
-			s.sched.Schedule(s.sched.Now()+150*time.Millisecond, "resume", s.stall(2, 0))
-			heal()
-			p.FirstAttempt = true
-			s.must(s.put(0, p))
-			s.expectValues("later")
+// delayReplies holds back the messages from the other replicas to the first one for the given time.
+func (s *overwriteScene) delayReplies(d time.Duration) {
+	s.sched.Schedule(s.sched.Now()+d, "resume the second replica", s.stall(1, 0))
+	s.sched.Schedule(s.sched.Now()+d, "resume the third replica", s.stall(2, 0))
+}
+
+// TestWriteBackOutlastsCollectionRound lets the replicas confirm a round of garbage collection between an overwrite's read and its
+// write-back, which they then refuse.
+func TestWriteBackOutlastsCollectionRound(t *testing.T) {
+	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
+		s.must(s.put(0, coordinator.Put{Value: []byte("old"), WriteID: s.newID(0), Options: coordinator.Options{N: 1}}))
+		s.delayReplies(30 * time.Millisecond)
+		partition := uint16(s.replicas[0].process.PartitionOf(s.subject))
+		s.requests.Go(func() {
+			time.Sleep(10 * time.Millisecond)
+			for _, m := range s.replicas {
+				if err := m.process.Replica().Raise(context.Background(), partition, 1); err != nil {
+					t.Error(err)
+				}
+			}
 		})
+		p.WriteID = s.newID(0)
+		s.must(s.put(0, p))
+		s.expectValues(want...)
+	})
+}
+
+// TestWriteOutlastsLargeSibling deletes a large value that only the coordinator holds, while a write beside it is on its way to the
+// other replicas. They ask for that value when it is gone.
+func TestWriteOutlastsLargeSibling(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		single := coordinator.Options{N: 1}
+		var large coordinator.PutResult
+		s.must(s.callCoordinator(s.replicas[0], func(ctx context.Context, c *coordinator.Coordinator) (err error) {
+			large, err = c.Put(ctx, coordinator.Put{Key: s.subject, Value: make([]byte, 2*kv.InlineLimit), Options: single})
+			return err
+		}))
+		s.delayReplies(30 * time.Millisecond)
+		s.requests.Go(func() {
+			time.Sleep(10 * time.Millisecond)
+			remove := coordinator.Put{Key: s.subject, Tombstone: true, Token: large.Token, Options: single}
+			if _, err := s.replicas[0].process.Coordinator().Put(context.Background(), remove); err != nil {
+				t.Error(err)
+			}
+		})
+		s.must(s.put(0, coordinator.Put{Value: []byte("sibling")}))
+		s.expectValues("sibling")
+	})
+}
+
+// TestOvertakenOverwriteWaitsForAllReplicas delivers a first attempt while the only replica with its retry is the last to reply. If the
+// client's clock is ahead by about the delay, that attempt looks new, and only the ID of the later write shows its age.
+func TestOvertakenOverwriteWaitsForAllReplicas(t *testing.T) {
+	for _, ahead := range []time.Duration{0, time.Second} {
+		for _, p := range []coordinator.Put{overwriteWith(), overwriteWith("retried")} {
+			playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
+				s.wait(stepGap)
+				heal := s.isolate(2)
+				p.W, p.WriteID = quorum.One, s.newID(ahead)
+				s.must(s.put(2, p))
+				s.wait(200 * time.Millisecond)
+				s.must(s.put(0, coordinator.Put{Value: []byte("later"), WriteID: s.newID(ahead), FirstAttempt: true}))
+				s.wait(max(0, time.Until(p.WriteID.Issued())))
+				s.stall(2, 1)
+				s.sched.Schedule(s.sched.Now()+150*time.Millisecond, "resume", s.stall(2, 0))
+				heal()
+				p.FirstAttempt = true
+				s.must(s.put(0, p))
+				s.expectValues("later")
+			})
+		}
 	}
 }
 

@@ -104,6 +104,8 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1799086564000566: "home: one replica knew a newer term, and refused forever the read of all replicas that receipts need",
 		1799097447500953: "rebalance: the removal of the only node that was to stay was refused with a remedy that could not work",
 		1799097735013014: "sim: a procedure's old number was restored from quarantine, as a sibling",
+		1799136655007420: "recovery: a node that had only dropped a record took no checkpoint, so its rollback undid a delete",
+		1799136655506372: "sim: a vector clock was compacted, and a disk rolled back, before the next checkpoint",
 	} {
 		p := plan.Draw(seed, plan.Config{Watched: true})
 		p.Seed += delayOffsets[seed]
@@ -160,6 +162,7 @@ func TestContendedRegressionSeeds(t *testing.T) {
 		1799093685000687: "write: a late first attempt at the removal of a field with w=1 removed a later value",
 		1799095042706413: "write: a removal with w=1 timed out when a replica fell silent between its two reads",
 		1799095697707868: "write: a delayed forward of a sloppy delete removed a write that followed a fallback node's acknowledgment",
+		1799136655508119: "write: a first attempt at a delete with w=1 was as late as its clock was fast, and removed a later write",
 	} {
 		r := Execute(t, plan.DrawContended(seed))
 		if r.Failed() {

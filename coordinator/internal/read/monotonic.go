@@ -75,13 +75,17 @@ func (rd *Reader) writeBack(ctx context.Context, g Get, found Result) error {
 	if held.Progress() == quorum.Reached {
 		return rd.confirmHolders(ctx, g, &found, held)
 	}
-	err := errors.Join(message.ErrReadAgain, tooFewHoldersError(found, held, chooseRemedy(session)))
+	return errors.Join(message.ErrReadAgain, tooFewHoldersError(found, held, chooseRemedy(session)), findStaleReap(held))
+}
+
+// findStaleReap returns the first refusal in held that is due to a round of garbage collection, or nil.
+func findStaleReap(held *quorum.Tally) error {
 	for _, v := range held.Votes {
-		if _, outdated := errors.AsType[*message.StaleReapError](v.Reason); outdated {
-			err = errors.Join(err, v.Reason)
+		if _, isStale := errors.AsType[*message.StaleReapError](v.Reason); isStale {
+			return v.Reason
 		}
 	}
-	return err
+	return nil
 }
 
 // listUnread returns the replicas that have not replied to a read, and could help to complete held.
@@ -120,7 +124,7 @@ type WriteBack struct {
 }
 
 // StoreOnMajority waits until a majority of p's replicas hold a record. Unlike [Reader.writeBack], it uses every replica that
-// accepts writes, so it is as available as a write.
+// accepts writes, so it is as available as a write. After a [message.StaleReapError], the caller must read the record again.
 func (rd *Reader) StoreOnMajority(ctx context.Context, p quorum.Plan, key kv.Key, back WriteBack) error {
 	held := p.NewTally(quorum.Quorum)
 	for _, r := range back.Latest {
@@ -140,6 +144,9 @@ func (rd *Reader) StoreOnMajority(ctx context.Context, p quorum.Plan, key kv.Key
 	}
 	if err := fanout.AwaitTally(ctx, p, calls, held, lacking); err != nil || held.Progress() == quorum.Reached {
 		return err
+	}
+	if stale := findStaleReap(held); stale != nil {
+		return stale
 	}
 	e := p.ShortfallError(message.ShortfallCode(ctx), held)
 	e.Acked, e.Message = nil, "too few replicas accept writes: "+p.DescribeTally(held)+"; try again"

@@ -156,7 +156,7 @@ func (wr *Writer) writeBackAndRead(ctx context.Context, pl quorum.Plan, in *Requ
 		if !back.Record.Absent() {
 			failure = wr.reader.StoreOnMajority(ctx, pl, in.Key, back)
 		}
-		if failure != nil && tries == maxWriteBacks {
+		if isStaleReap(failure) || (failure != nil && tries == maxWriteBacks) {
 			return read.Result{}, failure
 		}
 		if q.ItemQuery != nil {

@@ -78,8 +78,8 @@ func (in *Request) planDeleteRead(q read.Request, now time.Time) readPlan {
 	return readPlan{isDue: true, query: q}
 }
 
-// planNextRead handles the error with which the local store has refused a write. If another read can help, it changes the plan and
-// returns nil.
+// planNextRead handles the error with which the local store has refused a write, or the replicas its write-back. If another read can
+// help, it changes the plan and returns nil.
 func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan, refusal error) error {
 	now := wr.pool.Clock.Time()
 	stale, isStale := errors.AsType[*message.StaleReapError](refusal)
@@ -101,8 +101,10 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 		plan.query.ItemQuery = in.ItemsToRead()
 		plan.query.ItemQuery.Counts = message.ItemKinds
 	case isStale && stale.Number > plan.query.Reap:
-		// This node has garbage-collected tombstones since the read, whose replies could now bring back deleted data.
-		plan.query.Reap = stale.Number
+		// A replica has garbage-collected tombstones since the read, whose replies could now bring back deleted data.
+		if plan.query.Reap = stale.Number; plan.query.ItemQuery != nil {
+			plan.query.ItemQuery = new(*plan.query.ItemQuery) // Collect changes the query, which late calls may still use
+		}
 	case isStale: // the replicas were sent this number, so another read would not help
 		return &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
@@ -159,7 +161,15 @@ func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, pl
 		return message.NotStarted(err)
 	}
 	confirm := func(ctx context.Context) error { return wr.confirmRead(ctx, pl, in, plan.query) }
-	return wr.copyOrPlanRead(ctx, pl, in, plan, in.findRarestLargeValue(wr.pool.Self), confirm)
+	if err = wr.copyOrPlanRead(ctx, pl, in, plan, in.findRarestLargeValue(wr.pool.Self), confirm); isStaleReap(err) {
+		return wr.planNextRead(ctx, in, plan, err)
+	}
+	return err
+}
+
+func isStaleReap(err error) bool {
+	_, isStale := errors.AsType[*message.StaleReapError](err)
+	return isStale
 }
 
 // widenIfOvertaken plans one more read, of all replicas, if a mutation looks overtaken. It reports whether it has done so.

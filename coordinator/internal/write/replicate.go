@@ -508,15 +508,18 @@ func (rep *Replication) retryOrHint(broadcast *Broadcast, to, owner kv.NodeID, e
 //   - If the replica lacked the current cluster view or some large values, they are included.
 //   - If the replica has garbage-collected tombstones since the records were read, the records are read
 //     again. Further rounds of garbage collection may follow, so only the deadline limits how often that repeats.
+//   - If a later write has replaced a large value that the replica lacks, the records are also read again.
 func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error) error {
 	records := rep.Changes
 	for {
 		err = rep.wr.pool.RetryStore(ctx, pl, to, req, err, func(d vclock.Dot) ([]byte, error) { return rep.loadExternal(ctx, pl, records, d) })
-		stale, ok := errors.AsType[*message.StaleReapError](err)
-		if !ok {
+		var number uint64
+		if stale, ok := errors.AsType[*message.StaleReapError](err); ok {
+			number = stale.Number
+		} else if !errors.Is(err, errValueReplaced) {
 			return err
 		}
-		if records, req.Reap, err = rep.readAgain(ctx, pl, stale.Number); err != nil {
+		if records, req.Reap, err = rep.readAgain(ctx, pl, number); err != nil {
 			return err
 		}
 		req.Record = records[0].Encoded
@@ -527,9 +530,8 @@ func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.No
 	}
 }
 
-// readAgain returns fresh copies of the write's records, after a replica has refused them because it has
-// garbage-collected tombstones since they were read. number identifies that collection, which this node first
-// records.
+// readAgain returns fresh copies of the write's records. If a replica has refused them because it has garbage-collected
+// tombstones since they were read, number identifies that collection, which this node first records.
 //
 // The fresh copies cannot bring back deleted data. Tombstones are collected only after every node, including
 // this one, has confirmed that it has them.
@@ -588,8 +590,16 @@ func (rep *Replication) loadExternal(ctx context.Context, pl quorum.Plan, record
 		return nil, ctx.Err()
 	}
 	v := record.Live[i].Value
-	return rep.wr.pool.Replicas.Value(ctx, rep.wr.pool.Self, message.ValueRequest{
+	data, err := rep.wr.pool.Replicas.Value(ctx, rep.wr.pool.Self, message.ValueRequest{
 		Fence: message.Fence{Digest: pl.View.Digest()}, Key: records[at].Slot.Key, Fallback: rep.Request.fallbackFor != 0,
 		Dot: d, Length: v.Length, Checksum: v.Checksum,
 	})
+	if err != nil {
+		if held, _, readErr := rep.wr.pool.Local.Read(records[at].Slot); readErr == nil && held.Clock.Covers(d) && !held.Holds(d) {
+			return nil, errValueReplaced
+		}
+	}
+	return data, err
 }
+
+var errValueReplaced = errors.New("a later write has replaced the value")

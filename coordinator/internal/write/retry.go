@@ -195,7 +195,16 @@ func (in *Request) mayRestartTTL(now time.Time) bool {
 // before it replaces the versions in base. A wrong client clock only costs that wait.
 func (in *Request) mayBeLate(base kv.Record, now time.Time) bool {
 	hasNewer := isAfter(base.LatestStamp(), chooseEarlier(in.forwardedAt, in.issuedAt()))
-	return in.hidesItsAge(now) || (hasNewer && in.mayBeOlderThan(overtakingTime, now))
+	return in.hidesItsAge(now) || (hasNewer && in.mayBeOlderThan(overtakingTime, now)) || in.isOldBySuccessor(base, now)
+}
+
+// isOldBySuccessor reports whether r holds a version with a later ID, by which the write is at least overtakingTime old if both come from
+// the same clock. The write's own ID does not show that, if that clock is ahead by about the time for which the write was delayed.
+func (in *Request) isOldBySuccessor(r kv.Record, now time.Time) bool {
+	return !in.WriteID.IsZero() && slices.ContainsFunc(r.Live, func(v kv.Version) bool {
+		gap := v.Value.WriteID.Issued().Sub(in.WriteID.Issued())
+		return gap > 0 && gap+now.Sub(v.Value.Stamp.Time()) >= overtakingTime
+	})
 }
 
 // hidesItsAge reports whether the write is a retry, or has an ID from the future. Another attempt may then be of any age.
@@ -217,8 +226,8 @@ func (in *Request) looksOvertaken(found kv.Record, now time.Time) bool {
 		id := v.Value.WriteID
 		return isAfter(v.Value.Stamp, in.issuedAt()) && (id.IsZero() || id.Issued().After(in.WriteID.Issued()))
 	}
-	return !in.W.IsLocal() && len(found.Live) > 0 &&
-		(in.hasEarlyID(now) || (in.mayBeOlderThan(overtakingTime, now) && slices.ContainsFunc(found.Live, isLater))) && in.hasReadQuorum()
+	isOld := in.isOldBySuccessor(found, now) || (in.mayBeOlderThan(overtakingTime, now) && slices.ContainsFunc(found.Live, isLater))
+	return !in.W.IsLocal() && len(found.Live) > 0 && (in.hasEarlyID(now) || isOld) && in.hasReadQuorum()
 }
 
 // isOvertakenMutation applies [Request.looksOvertaken] to the records that a mutation below a majority changes. An increment replaces
@@ -227,8 +236,7 @@ func (in *Request) isOvertakenMutation(now time.Time) bool {
 	replaces := func(op message.Op) bool {
 		return op.Verb == message.VerbSet || op.Verb == message.VerbRemove || op.Verb == message.VerbExpire
 	}
-	mayBeDelayed := in.order.mayArriveLate(in.WriteID) && (in.hasEarlyID(now) || in.mayBeOlderThan(overtakingTime, now))
-	if !in.mayMutateAlone() || !mayBeDelayed || !slices.ContainsFunc(in.Ops, replaces) || in.isMinorityRetry() {
+	if !in.mayMutateAlone() || !in.order.mayArriveLate(in.WriteID) || !slices.ContainsFunc(in.Ops, replaces) || in.isMinorityRetry() {
 		return false
 	}
 	changesKey := slices.ContainsFunc(in.Ops, func(op message.Op) bool { return op.Item.Kind == 0 })
