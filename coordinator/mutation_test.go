@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/internal/dev/trials"
@@ -461,6 +462,7 @@ func TestSecondReadAwaitsSlowReplica(t *testing.T) {
 		owners := w.owners(key)
 		owners[0].setFault(nodeFault{refused: true})
 		setErr := changeField(owners[1], VerbSet, Options{}, kv.WriteID{})
+		synctest.Wait() // the send to the replica that is down must fail before it returns
 		owners[0].setFault(nodeFault{})
 		owners[1].setFault(nodeFault{slow: 100 * time.Millisecond})
 		owners[2].setFault(nodeFault{refused: true})
@@ -479,6 +481,7 @@ func TestTypeCheckBelowMajorityNeedsNoQuorum(t *testing.T) {
 		owners := w.owners(key)
 		owners[1].setFault(nodeFault{refused: true})
 		setErr := changeField(owners[0], VerbSet, Options{}, kv.WriteID{})
+		synctest.Wait() // the send to the replica that is down must fail before it returns
 		owners[1].setFault(nodeFault{slow: 10 * time.Millisecond})
 		owners[2].setFault(nodeFault{refused: true})
 		defer time.AfterFunc(5*time.Millisecond, func() { owners[1].setFault(nodeFault{silent: true}) }).Stop()

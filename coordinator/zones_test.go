@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strconv"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/coordtest"
@@ -143,6 +144,7 @@ func TestLastTypeCheckAwaitsSlowReplica(t *testing.T) {
 		o, local := Options{N: 6, W: LocalQuorum, Sloppy: true}, w.replicasIn("a")
 		local[1].setFault(nodeFault{refused: true})
 		setErr := changeField(local[0], VerbSet, Options{N: 6, W: LocalQuorum}, kv.WriteID{})
+		synctest.Wait() // the send to the replica that is down must fail before it returns
 		for _, n := range w.replicasIn("b") {
 			n.setFault(nodeFault{refused: true})
 		}
