@@ -636,7 +636,11 @@ func TestOvertakenOverwriteWaitsForAllReplicas(t *testing.T) {
 				p.W, p.WriteID = quorum.One, s.newID(ahead)
 				s.must(s.put(2, p))
 				s.wait(200 * time.Millisecond)
-				s.must(s.put(0, coordinator.Put{Value: []byte("later"), WriteID: s.newID(ahead), FirstAttempt: true}))
+				later := coordinator.Put{Value: []byte("later")}
+				if ahead > 0 {
+					later.WriteID, later.FirstAttempt = s.newID(ahead), true
+				}
+				s.must(s.put(0, later))
 				s.wait(max(0, time.Until(p.WriteID.Issued())))
 				s.stall(2, 1)
 				s.sched.Schedule(s.sched.Now()+150*time.Millisecond, "resume", s.stall(2, 0))

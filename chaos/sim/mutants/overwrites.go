@@ -214,7 +214,7 @@ func availabilityBugs() []plantedBug {
 		},
 		{
 			name: "a fast clock hides that an overwrite was overtaken", breaks: sparesLater,
-			pkg: "./chaos/sim", test: "TestContendedRegressionSeeds",
+			pkg: "./chaos/sim", test: "TestOvertakenRemovalWaitsForAllReplicas",
 			file: "coordinator/internal/write/retry.go",
 			old:  "(in.hasEarlyID(now) || isOld)",
 			new:  "isOld",
