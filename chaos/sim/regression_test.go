@@ -106,6 +106,7 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1799097735013014: "sim: a procedure's old number was restored from quarantine, as a sibling",
 		1799136655007420: "recovery: a node that had only dropped a record took no checkpoint, so its rollback undid a delete",
 		1799136655506372: "sim: a vector clock was compacted, and a disk rolled back, before the next checkpoint",
+		1799140093001633: "lease: a late request displaced its process's next lease, and its release let a second procedure run",
 	} {
 		p := plan.Draw(seed, plan.Config{Watched: true})
 		p.Seed += delayOffsets[seed]

@@ -20,7 +20,7 @@ const MaxLeasePause = 64 * time.Millisecond
 type LeaseRequest struct {
 	Fence Fence
 	Key   kv.Key
-	ID    uint64 // identifies the lease; random, and never zero
+	ID    uint64 // identifies the lease; never zero, and higher for each lease of a process (random in release 0.7)
 	// Holder identifies the requesting process. A replica grants a process a new lease even while that
 	// process's previous lease is on record, because the release message may just be late. That is safe,
 	// because a process never uses two leases on one key at once.
@@ -84,6 +84,10 @@ func (l *LeaseTable) Handle(req LeaseRequest, now time.Time) error {
 		held.until = now.Add(LeaseTime)
 		l.granted[req.Key] = held
 		return nil
+	case held.isHeld(now) && req.ID < held.id:
+		// This is a late request for a lease that the holder has given up. If it took the place of the current lease,
+		// its release would free the key while that lease is in use.
+		return ErrLeased
 	case reserved && held.next != req.Holder:
 		return ErrLeased
 	}

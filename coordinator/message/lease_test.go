@@ -45,3 +45,28 @@ func TestLeases(t *testing.T) {
 		t.Errorf("the table keeps %d leases, want expired ones dropped", len(l.granted))
 	}
 }
+
+// A process has given up its first lease and uses its second. The test tries every sequence of up to six of its messages, which may
+// be late or duplicated. Once the second lease is granted, no other process may get one.
+func TestLateMessagesKeepLease(t *testing.T) {
+	now := time.Unix(100, 0)
+	current := LeaseRequest{Key: cart, ID: 2, Holder: 1}
+	messages := []LeaseRequest{{Key: cart, ID: 1, Holder: 1}, {Key: cart, ID: 1, Holder: 1, Release: true}, current}
+	var extend func(sequence []LeaseRequest)
+	extend = func(sequence []LeaseRequest) {
+		var table LeaseTable
+		isGranted := false
+		for _, req := range sequence {
+			isGranted = (table.Handle(req, now) == nil && req.ID == current.ID) || isGranted
+		}
+		if isGranted && table.Handle(LeaseRequest{Key: cart, ID: 3, Holder: 2}, now) == nil {
+			t.Fatalf("two processes hold a lease after %+v", sequence)
+		}
+		if len(sequence) < 6 {
+			for _, req := range messages {
+				extend(append(sequence, req))
+			}
+		}
+	}
+	extend(nil)
+}

@@ -252,6 +252,13 @@ func switchBugs() []plantedBug {
 			new:  "err != nil && left > time.Hour",
 		},
 		{
+			name: "a late request displaces the current lease", breaks: "procedures on a key run one at a time",
+			pkg: "./coordinator/message", test: "TestLateMessagesKeepLease",
+			file: "coordinator/message/lease.go",
+			old:  "req.ID < held.id:",
+			new:  "req.ID == 0:",
+		},
+		{
 			name: "a procedure for a home runs under a lease", breaks: "a script runs once while homes are turned on",
 			pkg: coordinator, test: "TestDelayedProcedureRunsOnce",
 			file: "coordinator/internal/home/procedure.go",

@@ -12,5 +12,6 @@
 //
 //   - A holder counts the lease time from before its request, and stops relying on the lease well before the
 //     replicas let it expire. A write that completes later has an unknown outcome.
+//   - A process numbers its leases, so that a late request for an earlier one cannot displace the current one.
 //   - A replica that has restarted remembers no leases, and grants none until all earlier ones have expired.
 package lease

@@ -23,7 +23,8 @@ import (
 type Manager struct {
 	pool *fanout.Pool
 
-	holder uint64 // identifies this process to the replicas
+	holder uint64        // identifies this process to the replicas
+	count  atomic.Uint64 // how many leases this process has requested
 	queues keyQueues
 }
 
@@ -223,13 +224,17 @@ type leaseReply struct {
 
 // requestOnce makes one attempt to acquire a new lease.
 func (m *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (*Lease, error) {
-	l := &Lease{key: key, id: max(1, m.pool.Random()), requested: time.Now(), pl: pl}
+	l := &Lease{key: key, id: m.newID(), requested: time.Now(), pl: pl}
 	if err := m.collectGrants(ctx, l); err != nil {
 		m.releaseLease(l)
 		return nil, err
 	}
 	return l, nil
 }
+
+// newID returns a lease ID that exceeds all earlier ones of this process. The IDs begin at a random number, so that they differ
+// from those of other processes.
+func (m *Manager) newID() uint64 { return m.holder/2 + m.count.Add(1) }
 
 // collectGrants sends one lease request to each replica, and waits for a quorum.
 func (m *Manager) collectGrants(ctx context.Context, l *Lease) error {
