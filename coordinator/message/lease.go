@@ -28,7 +28,7 @@ type LeaseRequest struct {
 	Release bool // release the lease instead of acquiring it
 }
 
-// ErrLeased is returned by a replica that has granted the key's lease to another node.
+// ErrLeased is returned by a replica that cannot grant the key's lease, usually because another node has it.
 var ErrLeased = errors.New("another node is running a procedure on the key")
 
 // LeaseTable holds the leases that one replica has granted. It is safe for concurrent use. The zero value
@@ -58,7 +58,8 @@ func (g grant) isHeld(now time.Time) bool { return g.id != 0 && now.Before(g.unt
 const reservationTime = 4 * MaxLeasePause
 
 // Handle grants or releases a lease. It returns [ErrLeased] if the lease is held by, or reserved for, another
-// process, or if the time is before NotBefore.
+// process, or if the time is before NotBefore. It also does so while the same process holds a lease with a higher ID.
+// Release 0.7 chooses IDs at random, so after a lost release such a node may have to ask several times.
 func (l *LeaseTable) Handle(req LeaseRequest, now time.Time) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()

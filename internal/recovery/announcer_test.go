@@ -604,8 +604,8 @@ func TestAWitnessThatForgot(t *testing.T) {
 	})
 }
 
-// TestCheckpoints checks that a node advances its rollback detection counter only while it acknowledges
-// writes.
+// TestCheckpoints checks that a node advances its rollback detection counter only while its records
+// change.
 func TestCheckpoints(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		at := func(want uint64) {

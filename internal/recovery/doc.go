@@ -3,7 +3,7 @@
 //
 // A node cannot tell that its own disk was wiped or restored from an old copy (rolled back), so the other
 // members check. Each node keeps two counters on disk. One counts the starts of its process. The other, the
-// checkpoint counter, is incremented periodically while the node acknowledges writes. Together they form a
+// checkpoint counter, is incremented periodically while the node's records change. Together they form a
 // [Position]. The node announces its [History] of positions to every other member, and each member saves the
 // latest one. If a member remembers a position that the history lacks, the disk has lost data: see
 // [CheckHistory].

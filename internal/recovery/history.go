@@ -22,7 +22,7 @@ func (s Start) compare(t Start) int {
 
 // Position is a pair of counters that identifies a point in the life of a node's disk. If the counters go
 // backward, the disk was rolled back to an older state. Start identifies one run of the node's process.
-// Checkpoint begins at 0 in each run, and is incremented periodically while the node acknowledges writes.
+// Checkpoint begins at 0 in each run, and is incremented periodically while the node's records change.
 //
 // The zero Position means that the node has never announced itself.
 type Position struct {
