@@ -66,14 +66,8 @@ func (l *LeaseTable) Handle(req LeaseRequest, now time.Time) error {
 	held := l.granted[req.Key]
 	reserved := held.next != 0 && now.Sub(held.refusedAt) < reservationTime
 	switch {
-	case req.Release && held.id != req.ID: // this lease has already been released or replaced
-		return nil
-	case req.Release && !reserved:
-		delete(l.granted, req.Key)
-		return nil
 	case req.Release:
-		held.id, held.holder = 0, 0
-		l.granted[req.Key] = held
+		l.releaseGrant(req, held, reserved)
 		return nil
 	case now.Before(l.NotBefore):
 		return ErrLeased
@@ -98,6 +92,17 @@ func (l *LeaseTable) Handle(req LeaseRequest, now time.Time) error {
 	l.granted[req.Key] = grant{id: req.ID, holder: req.Holder, until: now.Add(LeaseTime)}
 	l.dropExpired(now)
 	return nil
+}
+
+func (l *LeaseTable) releaseGrant(req LeaseRequest, held grant, isReserved bool) {
+	switch {
+	case held.id != req.ID: // this lease has already been released or replaced
+	case isReserved:
+		held.id, held.holder = 0, 0
+		l.granted[req.Key] = held
+	default:
+		delete(l.granted, req.Key)
+	}
 }
 
 // dropExpired removes expired leases whenever the table has doubled in size.

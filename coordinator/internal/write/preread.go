@@ -102,9 +102,7 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 		plan.query.ItemQuery.Counts = message.ItemKinds
 	case isStale && stale.Number > plan.query.Reap:
 		// A replica has garbage-collected tombstones since the read, whose replies could now bring back deleted data.
-		if plan.query.Reap = stale.Number; plan.query.ItemQuery != nil {
-			plan.query.ItemQuery = new(*plan.query.ItemQuery) // Collect changes the query, which late calls may still use
-		}
+		plan.raiseReapNumber(stale.Number)
 	case isStale: // the replicas were sent this number, so another read would not help
 		return &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
@@ -119,6 +117,12 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 	}
 	plan.isDue = true
 	return nil
+}
+
+func (plan *readPlan) raiseReapNumber(to uint64) {
+	if plan.query.Reap = to; plan.query.ItemQuery != nil {
+		plan.query.ItemQuery = new(*plan.query.ItemQuery) // Collect changes the query, which late calls may still use
+	}
 }
 
 // isConditionInDoubt reports whether a condition has failed, although an earlier attempt may have succeeded on a replica that was not
@@ -160,8 +164,14 @@ func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, pl
 	if err != nil {
 		return message.NotStarted(err)
 	}
+	return wr.confirmOrPlanRead(ctx, pl, in, plan)
+}
+
+// confirmOrPlanRead runs [Writer.confirmRead], and plans another read if garbage collection or a lost replica has outdated the first.
+func (wr *Writer) confirmOrPlanRead(ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan) error {
 	confirm := func(ctx context.Context) error { return wr.confirmRead(ctx, pl, in, plan.query) }
-	if err = wr.copyOrPlanRead(ctx, pl, in, plan, in.findRarestLargeValue(wr.pool.Self), confirm); isStaleReap(err) {
+	err := wr.copyOrPlanRead(ctx, pl, in, plan, in.findRarestLargeValue(wr.pool.Self), confirm)
+	if isStaleReap(err) {
 		return wr.planNextRead(ctx, in, plan, err)
 	}
 	return err
