@@ -581,25 +581,38 @@ func (s *overwriteScene) delayReplies(d time.Duration) {
 	s.sched.Schedule(s.sched.Now()+d, "resume the third replica", s.stall(2, 0))
 }
 
-// TestWriteBackOutlastsCollectionRound lets the replicas confirm a round of garbage collection between an overwrite's read and its
-// write-back, which they then refuse.
+// outdateWriteBack leaves a value on the first replica only. It then lets the replicas confirm a round of garbage collection between
+// the next request's read and its write-back, which they therefore refuse.
+func (s *overwriteScene) outdateWriteBack() {
+	s.t.Helper()
+	s.must(s.put(0, coordinator.Put{Value: []byte("old"), WriteID: s.newID(0), Options: coordinator.Options{N: 1}}))
+	s.delayReplies(30 * time.Millisecond)
+	partition := uint16(s.replicas[0].process.PartitionOf(s.subject))
+	s.requests.Go(func() {
+		time.Sleep(10 * time.Millisecond)
+		for _, m := range s.replicas {
+			if err := m.process.Replica().Raise(context.Background(), partition, 1); err != nil {
+				s.t.Error(err)
+			}
+		}
+	})
+}
+
+// TestWriteBackOutlastsCollectionRound expects another read after a refused write-back, even while one replica does not reply.
 func TestWriteBackOutlastsCollectionRound(t *testing.T) {
-	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
-		s.must(s.put(0, coordinator.Put{Value: []byte("old"), WriteID: s.newID(0), Options: coordinator.Options{N: 1}}))
-		s.delayReplies(30 * time.Millisecond)
-		partition := uint16(s.replicas[0].process.PartitionOf(s.subject))
-		s.requests.Go(func() {
-			time.Sleep(10 * time.Millisecond)
-			for _, m := range s.replicas {
-				if err := m.process.Replica().Raise(context.Background(), partition, 1); err != nil {
-					t.Error(err)
-				}
+	for _, isSilent := range []bool{false, true} {
+		forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, want []string) {
+			if s.outdateWriteBack(); isSilent {
+				s.stall(0, 2)
+			}
+			p.WriteID = s.newID(0)
+			s.must(s.put(0, p))
+			s.expectValues(want...)
+			if s.sumStats().Forwards > 0 {
+				s.t.Error("the first replica gave up, although it may be the only one that can coordinate")
 			}
 		})
-		p.WriteID = s.newID(0)
-		s.must(s.put(0, p))
-		s.expectValues(want...)
-	})
+	}
 }
 
 // TestWriteOutlastsLargeSibling deletes a large value that only the coordinator holds, while a write beside it is on its way to the

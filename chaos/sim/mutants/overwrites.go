@@ -234,6 +234,13 @@ func availabilityBugs() []plantedBug {
 			new:  "return nil, err",
 		},
 		{
+			name: "a refused write-back waits for a silent replica until its deadline", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestWriteBackOutlastsCollectionRound",
+			file: "coordinator/internal/fanout/calls.go",
+			old:  " || FindStaleReap(t) != nil",
+			new:  "",
+		},
+		{
 			name: "a round of garbage collection ends an overwrite's write-back", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestWriteBackOutlastsCollectionRound",
 			file: "coordinator/internal/read/monotonic.go",

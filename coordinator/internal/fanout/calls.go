@@ -75,15 +75,16 @@ func (p *Pool) SpawnOrRun(wg *sync.WaitGroup, do func()) {
 
 // AwaitTally waits for the replies to calls to replicas, and counts them in t. It returns when a quorum has
 // succeeded, all calls have ended, or ctx ends. If the quorum becomes impossible, it waits briefly for the
-// remaining calls, so that the caller can name every node that failed.
+// remaining calls, so that the caller can name every node that failed. It does the same once a replica has refused a record
+// because of garbage collection, so that the caller has time left to read that record again.
 //
 // The caller learns from t whether the quorum was reached. AwaitTally returns an error only if a node knows a
 // newer ring layout.
 func AwaitTally(ctx context.Context, pl quorum.Plan, c *Calls[kv.NodeID, struct{}], t *quorum.Tally, asked []kv.NodeID) error {
 	var late <-chan time.Time
 	for state := t.Progress(); state != quorum.Reached && c.Open > 0; state = t.Progress() {
-		if state == quorum.Lost && late == nil {
-			late = time.After(ReplicaDelay(ctx, 0)) // the request has failed, so it does not wait for distant nodes
+		if late == nil && (state == quorum.Lost || FindStaleReap(t) != nil) {
+			late = time.After(ReplicaDelay(ctx, 0)) // this attempt has failed, so it does not wait for distant nodes
 		}
 		select {
 		case result := <-c.Results:
@@ -100,6 +101,16 @@ func AwaitTally(ctx context.Context, pl quorum.Plan, c *Calls[kv.NodeID, struct{
 				t.MarkSilent(asked)
 				return nil
 			}
+		}
+	}
+	return nil
+}
+
+// FindStaleReap returns the first refusal in t that is due to a round of garbage collection, or nil.
+func FindStaleReap(t *quorum.Tally) error {
+	for _, v := range t.Votes {
+		if _, isStale := errors.AsType[*message.StaleReapError](v.Reason); isStale {
+			return v.Reason
 		}
 	}
 	return nil

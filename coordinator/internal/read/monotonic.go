@@ -75,17 +75,7 @@ func (rd *Reader) writeBack(ctx context.Context, g Get, found Result) error {
 	if held.Progress() == quorum.Reached {
 		return rd.confirmHolders(ctx, g, &found, held)
 	}
-	return errors.Join(message.ErrReadAgain, tooFewHoldersError(found, held, chooseRemedy(session)), findStaleReap(held))
-}
-
-// findStaleReap returns the first refusal in held that is due to a round of garbage collection, or nil.
-func findStaleReap(held *quorum.Tally) error {
-	for _, v := range held.Votes {
-		if _, isStale := errors.AsType[*message.StaleReapError](v.Reason); isStale {
-			return v.Reason
-		}
-	}
-	return nil
+	return errors.Join(message.ErrReadAgain, tooFewHoldersError(found, held, chooseRemedy(session)), fanout.FindStaleReap(held))
 }
 
 // listUnread returns the replicas that have not replied to a read, and could help to complete held.
@@ -145,7 +135,7 @@ func (rd *Reader) StoreOnMajority(ctx context.Context, p quorum.Plan, key kv.Key
 	if err := fanout.AwaitTally(ctx, p, calls, held, lacking); err != nil || held.Progress() == quorum.Reached {
 		return err
 	}
-	if stale := findStaleReap(held); stale != nil {
+	if stale := fanout.FindStaleReap(held); stale != nil {
 		return stale
 	}
 	e := p.ShortfallError(message.ShortfallCode(ctx), held)
