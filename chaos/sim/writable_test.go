@@ -142,6 +142,38 @@ func TestWriteOutlivesHolderOfLargeValue(t *testing.T) {
 	}
 }
 
+// TestWriteOutlastsValueThatItFetches deletes a large value just as a write asks for it. The third replica is silent, and no other
+// node can take over the write.
+func TestWriteOutlastsValueThatItFetches(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		holder, isAsked := s.replicas[0], false
+		remove := coordinator.Put{Key: s.subject, Tombstone: true, Options: coordinator.Options{W: quorum.One}}
+		s.stall(1, 2)
+		s.net.Drops = func(l virtual.Link, m transport.Method) bool {
+			if m == methodValue && !isAsked {
+				isAsked = true
+				s.requests.Go(func() {
+					if _, err := holder.process.Coordinator().Put(context.Background(), remove); err != nil {
+						t.Error(err)
+					}
+				})
+			}
+			return l.From == holder.id || m == methodForward
+		}
+		p := coordinator.Put{Value: []byte("new"), Token: s.putLargeSibling().Token}
+		record, _, err := holder.process.Replica().Inspect(s.subject)
+		s.must(err)
+		remove.Token.Seen = record.Clock
+		s.net.AddLag(virtual.Link{From: s.replicas[1].id, To: holder.id}, 30*time.Millisecond)
+		if s.must(s.put(1, p)); !isAsked {
+			t.Error("the write has not asked for the large value")
+		}
+		if got := s.readValues(1); !slices.Equal(got, []string{"new"}) {
+			t.Errorf("the key has %d values, want only the new one", len(got))
+		}
+	})
+}
+
 // TestLoneWriteOutlivesCrashOfHolder makes the fetch of a large value fail at once, and leaves no other replica to coordinate.
 func TestLoneWriteOutlivesCrashOfHolder(t *testing.T) {
 	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {

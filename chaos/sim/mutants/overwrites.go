@@ -116,6 +116,13 @@ func largeValueBugs() []plantedBug {
 	const largeValues = "coordinator/internal/write/largevalues.go"
 	return []plantedBug{
 		{
+			name: "a write fails because the large value that it fetches has been replaced", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestWriteOutlastsValueThatItFetches",
+			file: largeValues,
+			old:  "read.ErrValueReplaced) && plan.hasRead",
+			new:  "read.ErrValueReplaced) && false",
+		},
+		{
 			name: "a write waits for a large value until its deadline", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestWriteOutlivesHolderOfLargeValue",
 			file: largeValues,
@@ -230,7 +237,7 @@ func availabilityBugs() []plantedBug {
 			name: "a write fails because a large sibling has been replaced", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestWriteOutlastsLargeSibling",
 			file: "coordinator/internal/write/replicate.go",
-			old:  "return nil, errValueReplaced",
+			old:  "return nil, read.ErrValueReplaced",
 			new:  "return nil, err",
 		},
 		{

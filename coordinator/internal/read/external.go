@@ -14,6 +14,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
+// ErrValueReplaced means that a large value could not be copied, because the record that referred to it is out of date.
+var ErrValueReplaced = errors.New("a later write has replaced the value")
+
 var (
 	errBadValue = errors.New("the value does not match its checksum")
 	errExcluded = errors.New("it was left out, because it has just been slow to reply")
@@ -133,7 +136,7 @@ func undeliveredError(found Result, v kv.Version, code kv.Code, tally *quorum.Ta
 }
 
 // FetchBlob fetches a large value that is stored outside its record. d is the value's dot (version), and the
-// argument known is the read result that refers to it.
+// argument known is the read result that refers to it. After [ErrValueReplaced], the caller must read again.
 func (rd *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vclock.Dot) (kv.Blob, error) {
 	if known == nil {
 		return kv.Blob{}, unknownDotError(d)
@@ -142,8 +145,16 @@ func (rd *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vc
 	if i < 0 {
 		return kv.Blob{}, unknownDotError(d)
 	}
-	data, err := rd.fetchExternal(ctx, at, found, found.Merged.Live[i])
-	return kv.Blob{Dot: d, Data: data}, err
+	v := found.Merged.Live[i]
+	data, err := rd.fetchExternal(ctx, at, found, v)
+	if !errors.Is(err, message.ErrReadAgain) {
+		return kv.Blob{Dot: d, Data: data}, err
+	}
+	// The holder's copy may also be damaged, and then every further read would find the same version.
+	if from := found.listSources(v, rd.pool.Self); len(from) > 0 && from[0].isHolder && rd.hasDropped(ctx, found.Plan, at, v, from[0]) {
+		err = errors.Join(ErrValueReplaced, err)
+	}
+	return kv.Blob{}, err
 }
 
 // ListHolders returns the nodes that have replied with the version d.

@@ -2,6 +2,7 @@ package write
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -17,7 +18,8 @@ import (
 // holders may fail after they have replied to the read. The write then goes on as if they had failed a moment earlier: it reads again
 // without them. That read still needs its quorum, if it has one.
 
-// fetchBlobs appends the large values with the given dots to blobs, or plans another read.
+// fetchBlobs appends the large values with the given dots to blobs. It plans another read if one of them was replaced meanwhile,
+// or if the write can do without its holders.
 func (wr *Writer) fetchBlobs(
 	ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan, blobs []kv.Blob, dots []vclock.Dot,
 ) ([]kv.Blob, error) {
@@ -27,7 +29,9 @@ func (wr *Writer) fetchBlobs(
 			b, err = wr.reader.FetchBlob(ctx, in.Key, in.PreRead, d)
 			return err
 		})
-		if err != nil {
+		if errors.Is(err, read.ErrValueReplaced) && plan.hasRead {
+			plan.isDue = true
+		} else if err != nil {
 			return nil, message.NotStarted(err)
 		}
 		if plan.isDue {

@@ -87,7 +87,7 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 	case errors.Is(refusal, errUnseen):
 		plan.query = in.askAllReplicas(plan.query, now)
 	case errors.Is(refusal, errUnconfirmedValues):
-		in.confirmsValues, plan.query.CountSelf, plan.query.ItemQuery = true, 0, new(*plan.query.ItemQuery)
+		in.confirmsValues, plan.query.CountSelf = true, 0
 	case errors.Is(refusal, errExpired):
 		if err := wr.searchForRenewal(ctx, in, &plan.query); err != nil {
 			return err
@@ -102,7 +102,7 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 		plan.query.ItemQuery.Counts = message.ItemKinds
 	case isStale && stale.Number > plan.query.Reap:
 		// A replica has garbage-collected tombstones since the read, whose replies could now bring back deleted data.
-		plan.raiseReapNumber(stale.Number)
+		plan.query.Reap = stale.Number
 	case isStale: // the replicas were sent this number, so another read would not help
 		return &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
@@ -119,12 +119,6 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 	return nil
 }
 
-func (plan *readPlan) raiseReapNumber(to uint64) {
-	if plan.query.Reap = to; plan.query.ItemQuery != nil {
-		plan.query.ItemQuery = new(*plan.query.ItemQuery) // Collect changes the query, which late calls may still use
-	}
-}
-
 // isConditionInDoubt reports whether a condition has failed, although an earlier attempt may have succeeded on a replica that was not
 // read. A read of all replicas can make that outcome definite.
 func (in *Request) isConditionInDoubt(err error) bool {
@@ -135,6 +129,7 @@ func (in *Request) isConditionInDoubt(err error) bool {
 // readFirst makes the planned read, and stores its result in in.PreRead. It returns an error if the write must not go ahead, and may
 // plan another read.
 func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan) error {
+	plan.detachItemQuery()
 	q, isPrompt := plan.query, plan.isPrompt
 	if plan.isDue, plan.hasRead, plan.isPrompt = false, true, false; isPrompt {
 		q = wr.reader.LimitToPrompt(pl, q)
@@ -167,6 +162,13 @@ func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, pl
 	return wr.confirmOrPlanRead(ctx, pl, in, plan)
 }
 
+// detachItemQuery gives a repeated read its own item query. Each read changes its query, and late calls of the last may still use theirs.
+func (plan *readPlan) detachItemQuery() {
+	if plan.hasRead && plan.query.ItemQuery != nil {
+		plan.query.ItemQuery = new(*plan.query.ItemQuery)
+	}
+}
+
 // confirmOrPlanRead runs [Writer.confirmRead], and plans another read if garbage collection or a lost replica has outdated the first.
 func (wr *Writer) confirmOrPlanRead(ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan) error {
 	confirm := func(ctx context.Context) error { return wr.confirmRead(ctx, pl, in, plan.query) }
@@ -185,7 +187,7 @@ func isStaleReap(err error) bool {
 // widenIfOvertaken plans one more read, of all replicas, if a mutation looks overtaken. It reports whether it has done so.
 func (plan *readPlan) widenIfOvertaken(in *Request, now time.Time) bool {
 	if q := &plan.query; q.Need != quorum.All && in.isOvertakenMutation(now) {
-		q.Need, q.AwaitAll, q.ItemQuery = quorum.All, true, new(*q.ItemQuery)
+		q.Need, q.AwaitAll = quorum.All, true
 		plan.isDue = true
 	}
 	return plan.isDue

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
@@ -516,7 +517,7 @@ func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.No
 		var number uint64
 		if stale, ok := errors.AsType[*message.StaleReapError](err); ok {
 			number = stale.Number
-		} else if !errors.Is(err, errValueReplaced) {
+		} else if !errors.Is(err, read.ErrValueReplaced) {
 			return err
 		}
 		if records, req.Reap, err = rep.readAgain(ctx, pl, number); err != nil {
@@ -596,10 +597,8 @@ func (rep *Replication) loadExternal(ctx context.Context, pl quorum.Plan, record
 	})
 	if err != nil {
 		if held, _, readErr := rep.wr.pool.Local.Read(records[at].Slot); readErr == nil && held.Clock.Covers(d) && !held.Holds(d) {
-			return nil, errValueReplaced
+			return nil, read.ErrValueReplaced
 		}
 	}
 	return data, err
 }
-
-var errValueReplaced = errors.New("a later write has replaced the value")
