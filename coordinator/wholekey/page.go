@@ -199,7 +199,7 @@ func (p *Page) recordAttempt(t *task, room *window) (pause time.Duration, repeat
 	if room.running -= t.load; t.Err == nil {
 		room.recordSuccess(t.load)
 	}
-	if t.IsLate || !message.IsOverload(t.Err) {
+	if t.IsLate || (!message.IsOverload(t.Err) && !wasOvertaken(t.Err)) {
 		return 0, false
 	}
 	t.overloads++
@@ -312,6 +312,13 @@ func (p *Page) applyWrite(ctx context.Context, t *task) {
 func isRefusal(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	return ok && e.Outcome == kv.NotApplied
+}
+
+// wasOvertaken reports whether a write was delayed until its key group no longer remembered whether it had run. The other writes of a
+// page are enough to cause that, because [Writer.limitGroups] limits only how many run concurrently.
+func wasOvertaken(err error) bool {
+	e, ok := errors.AsType[*kv.Error](err)
+	return ok && e.Code == kv.CodeWriteIDExpired
 }
 
 // lacksReplicas reports whether a request has missed its quorum for a reason other than overload.
