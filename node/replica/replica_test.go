@@ -602,6 +602,27 @@ func TestDeletesOnAFullDisk(t *testing.T) {
 	}
 }
 
+// A home's log record holds no data of its own, so only the home can say whether it may use the reserve.
+func TestLogRecordOnAFullDisk(t *testing.T) {
+	free := uint64(1 << 30)
+	r := newTestReplica(t, storage.Options{Free: func() (uint64, error) { return free, nil }, LowWater: 1 << 20, SpaceBytes: 1})
+	value, _ := withValue(kv.Record{}, 1, "v", 3)
+	by := kv.Author{N: 3, Stamp: 7, Mint: func() vclock.Actor { return 3 }}
+	writes := []kv.PendingWrite{{Key: key, Record: value, Encoded: kv.AppendRecord(nil, value)}}
+	log, _ := kv.Record{NMax: 3}.By(7, 1, kv.Record{}, nil).WithPending(key, writes, by)
+	log.Mine = kv.Mine{}
+	if !log.Removes() {
+		t.Fatal("the log record does not look like a removal")
+	}
+	free = 3 << 18
+	if e, ok := errors.AsType[*kv.Error](r.put(message.StoreRequest{Epoch: 7}, log)); !ok || e.Code != kv.CodeDiskFull {
+		t.Errorf("a push: %v, want disk_full", e)
+	}
+	if err := r.put(message.StoreRequest{Epoch: 7, Drains: true}, log); err != nil {
+		t.Errorf("a pop: %v", err)
+	}
+}
+
 func TestFullDiskAndQueue(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	refused := func(err error, code kv.Code) {

@@ -12,7 +12,7 @@ func spaceBugs() []plantedBug {
 		},
 		{
 			name: "a replica takes a logged push for a removal", breaks: "producers leave the reserve to consumers",
-			pkg: "./chaos/sim", test: "TestQueueDrainsOnFullDisks",
+			pkg: "./node/replica", test: "TestLogRecordOnAFullDisk",
 			file: "node/replica/write.go",
 			old:  "(removes && !s.homeDeclaresDrains())",
 			new:  "removes",
