@@ -142,34 +142,54 @@ func TestWriteOutlivesHolderOfLargeValue(t *testing.T) {
 	}
 }
 
-// TestWriteOutlastsValueThatItFetches deletes a large value just as a write asks for it. The third replica is silent, and no other
-// node can take over the write.
+// deleteWhenFetched calls putLargeSibling, and deletes both values just as the second replica asks for the large one. The third replica
+// is silent, and forwarded writes are lost. isAsked is set once the delete has begun.
+func (s *overwriteScene) deleteWhenFetched() (done coordinator.PutResult, isAsked *bool) {
+	s.t.Helper()
+	holder, isAsked := s.replicas[0], new(bool)
+	remove := coordinator.Put{Key: s.subject, Tombstone: true, Options: coordinator.Options{W: quorum.One}}
+	s.stall(1, 2)
+	s.net.Drops = func(l virtual.Link, m transport.Method) bool {
+		if m == methodValue && !*isAsked {
+			*isAsked = true
+			s.requests.Go(func() {
+				if _, err := holder.process.Coordinator().Put(context.Background(), remove); err != nil {
+					s.t.Error(err)
+				}
+			})
+		}
+		return l.From == holder.id || m == methodForward
+	}
+	done = s.putLargeSibling()
+	record, _, err := holder.process.Replica().Inspect(s.subject)
+	s.must(err)
+	remove.Token.Seen = record.Clock
+	s.net.AddLag(virtual.Link{From: s.replicas[1].id, To: holder.id}, 30*time.Millisecond)
+	return done, isAsked
+}
+
 func TestWriteOutlastsValueThatItFetches(t *testing.T) {
 	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
-		holder, isAsked := s.replicas[0], false
-		remove := coordinator.Put{Key: s.subject, Tombstone: true, Options: coordinator.Options{W: quorum.One}}
-		s.stall(1, 2)
-		s.net.Drops = func(l virtual.Link, m transport.Method) bool {
-			if m == methodValue && !isAsked {
-				isAsked = true
-				s.requests.Go(func() {
-					if _, err := holder.process.Coordinator().Put(context.Background(), remove); err != nil {
-						t.Error(err)
-					}
-				})
-			}
-			return l.From == holder.id || m == methodForward
-		}
-		p := coordinator.Put{Value: []byte("new"), Token: s.putLargeSibling().Token}
-		record, _, err := holder.process.Replica().Inspect(s.subject)
-		s.must(err)
-		remove.Token.Seen = record.Clock
-		s.net.AddLag(virtual.Link{From: s.replicas[1].id, To: holder.id}, 30*time.Millisecond)
-		if s.must(s.put(1, p)); !isAsked {
+		seen, isAsked := s.deleteWhenFetched()
+		if s.must(s.put(1, coordinator.Put{Value: []byte("new"), Token: seen.Token})); !*isAsked {
 			t.Error("the write has not asked for the large value")
 		}
 		if got := s.readValues(1); !slices.Equal(got, []string{"new"}) {
 			t.Errorf("the key has %d values, want only the new one", len(got))
+		}
+	})
+}
+
+// TestMonotonicReadOutlastsValueThatItCopies must give up on the silent replica in time to read again.
+func TestMonotonicReadOutlastsValueThatItCopies(t *testing.T) {
+	playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
+		_, isAsked := s.deleteWhenFetched()
+		s.must(s.callCoordinator(s.replicas[1], func(ctx context.Context, c *coordinator.Coordinator) error {
+			_, err := c.Get(ctx, coordinator.Get{Key: s.subject, Monotonic: true})
+			return err
+		}))
+		if !*isAsked {
+			t.Error("the read has not asked for the large value")
 		}
 	})
 }
@@ -293,7 +313,8 @@ func TestRetryAwaitsSlowHolderOfItsID(t *testing.T) {
 	})
 }
 
-// TestFallbackReplacesDeadReplica leaves one fallback node and one replica, which pauses.
+// TestFallbackReplacesDeadReplica leaves one fallback node and one replica, which pauses. The write that is forwarded to that
+// replica is lost, so only the fallback node can coordinate.
 func TestFallbackReplacesDeadReplica(t *testing.T) {
 	for live := range 3 {
 		playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
@@ -304,6 +325,7 @@ func TestFallbackReplacesDeadReplica(t *testing.T) {
 					s.crashMachine(plan.Fault{Kind: plan.Kill}, m)
 				}
 			}
+			s.net.Drops = func(_ virtual.Link, m transport.Method) bool { return m == methodForward }
 			s.net.Pause(s.replicas[live].id, 1500*time.Millisecond)
 			s.must(s.putThrough(survivors[0], coordinator.Put{Options: coordinator.Options{Sloppy: true, Timeout: 10 * time.Second}}))
 		})

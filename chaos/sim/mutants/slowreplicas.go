@@ -20,7 +20,7 @@ func slowReplicaBugs() []plantedBug {
 			edit{monotonic, "!reply.InSync", "false"}),
 		plant("a token omits an unread replica's clock", readsMonotonically, sim, "TestSessionTokenCoversAnUnreadHolder",
 			edit{monotonic, "g.Session.Raise(reply.Proof.Clock)", ""}),
-		plant("a write-back waits for a silent replica", hides, unit, "TestMonotonicAfterReapBesideSilentReplica",
+		plant("a write-back waits for a silent replica", hides, sim, "TestMonotonicReadOutlastsValueThatItCopies",
 			edit{reads + "collector.go", "fanout.RescueDelay(ctx, rd.pool.RoundTrip(id))", "time.Hour"}),
 		plant("a session reads its own stalled disk first", hides, sim, "TestSessionAvoidsOwnStalledDisk",
 			edit{reads + "session.go", "rd.pool.StoreStall() >= fanout.HedgeCap", "false"}),
