@@ -17,11 +17,12 @@ const (
 	V06 Number = 6
 	V07 Number = 7
 	V08 Number = 8
+	V09 Number = 9
 
 	// Current is the release of this build.
-	Current = V08
+	Current = V09
 	// Previous is the oldest release that may share a cluster with this build.
-	Previous = V07
+	Previous = V08
 )
 
 // String returns a text such as "0.5", or "" if the release is unknown.
