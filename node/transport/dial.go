@@ -302,7 +302,7 @@ func (p *peer) dialConn(addr string, id laneID, plain bool, freeSlot func()) (so
 			remote, err = t.handshaker.dial(s, p.id, id, binding)
 		}
 		// A peer without TLS closes the connection at once. A late close comes from a starved peer with a
-		// shorter timeout, such as a node of release 0.7, and a second dial would only add to its load.
+		// shorter timeout, such as one that counts fewer members, and a second dial would only add to its load.
 		if errors.Is(err, errPeerWithoutTLS) && time.Since(begun) >= deadline.AddDistance(t.opts.HandshakeTimeout, p.estimateRoundTrip()) {
 			return classifyTLSError(os.ErrDeadlineExceeded)
 		}

@@ -9,8 +9,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"github.com/starling-kv/starling/internal/release"
 )
 
 // A link has two lanes (TCP connections). Bodies larger than bulkBody use the bulk lane, so that a large
@@ -34,7 +32,6 @@ var (
 // lane than its request.
 type link struct {
 	remote  Peer
-	release release.Number // the peer's release
 	limits  *Options
 	count   *counters
 	receive func(*lane, frame) error // handles each frame, in the read loop of its connection
@@ -53,7 +50,7 @@ type link struct {
 }
 
 func newLink(remote Hello, limits *Options, count *counters, receive func(*lane, frame) error) *link {
-	k := &link{remote: remote.Peer(), release: remote.Release, limits: limits, count: count, receive: receive}
+	k := &link{remote: remote.Peer(), limits: limits, count: count, receive: receive}
 	k.calls.open = make(map[uint64]*call)
 	k.ctx, k.fail = context.WithCancelCause(context.Background())
 	return k

@@ -4,8 +4,6 @@ import (
 	"errors"
 	"testing"
 	"time"
-
-	"github.com/starling-kv/starling/internal/release"
 )
 
 // runTicks runs up to n liveness checks on a lane, and returns the tick at which one failed. step simulates
@@ -13,7 +11,7 @@ import (
 func runTicks(l *lane, n, limit int, step func(tick int)) (ended int, err error) {
 	for i := range n {
 		step(i)
-		if err := l.checkLiveness(choosePace(3, release.Current, limit)[laneSmall]); err != nil {
+		if err := l.checkLiveness(choosePace(3, limit)[laneSmall]); err != nil {
 			return i, err
 		}
 	}

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/base/deadline"
-	"github.com/starling-kv/starling/internal/release"
 )
 
 // smallCluster is the largest number of members at which a node paces neither its dials nor its pings.
@@ -85,19 +84,15 @@ type lanePace struct {
 	maxStalled int // the link ends after more ticks than this in which a write makes no progress
 }
 
-// choosePace returns the timing of each lane of a link, given the size of the cluster, the peer's release and
+// choosePace returns the timing of each lane of a link, given the size of the cluster and
 // [Options.DeadAfter] in ticks. Pings are the largest cost of an idle node in a large cluster, so they become
 // rarer there.
 //
 // The small lane keeps its limit, so a dead peer is detected equally fast at every size. The pings of the bulk
 // lane only reveal the loss of that one connection, and their interval and limit grow with the cluster. They
-// grow gradually, because the two nodes may count different members during a topology change. Release 0.7
-// applies the same limit to both lanes.
-func choosePace(members int, peerRelease release.Number, limit int) [laneCount]lanePace {
-	interval := 1
-	if peerRelease >= release.V08 {
-		interval += max(members-1, 0) / smallCluster
-	}
+// grow gradually, because the two nodes may count different members during a topology change.
+func choosePace(members, limit int) [laneCount]lanePace {
+	interval := 1 + max(members-1, 0)/smallCluster
 	return [laneCount]lanePace{
 		laneSmall: {pingAfter: min(interval, 2), maxSilent: limit, maxStalled: limit},
 		laneBulk:  {pingAfter: interval, maxSilent: limit + interval - 1, maxStalled: limit},

@@ -52,22 +52,18 @@ func (c *pipeCluster) dial(_ context.Context, _, addr string) (net.Conn, error) 
 	return near, nil
 }
 
-func (c *pipeCluster) startNode(id kv.NodeID, r release.Number, dial func(context.Context, string, string) (net.Conn, error)) *TCP {
+func (c *pipeCluster) startNode(id kv.NodeID, dial func(context.Context, string, string) (net.Conn, error)) *TCP {
 	c.t.Helper()
 	listener := make(pipeListener)
 	c.listeners[formatPipeAddress(id)] = listener
-	members := c.members
-	if r < release.V08 {
-		members = 0 // such a node treats every cluster as small
-	}
 	tr, err := NewTCP(Options{
 		Listener: listener, Dial: dial, Plain: !c.hasTLS, MaxDialing: 4,
 		Handler:      HandlerFunc(func(_ context.Context, req *Request) { req.Reply(nil) }),
 		Secrets:      func() secret.Set { return secret.Set{[]byte("a secret of the cluster, random elsewhere")} },
-		Local:        func() Hello { return Hello{Cluster: [16]byte{1}, Node: id, Release: r} },
+		Local:        func() Hello { return Hello{Cluster: [16]byte{1}, Node: id, Release: release.Current} },
 		Resolve:      func(id kv.NodeID) (string, bool) { return formatPipeAddress(id), true },
 		Rand:         func() float64 { return 0.5 },
-		CountMembers: func() int { return members },
+		CountMembers: func() int { return c.members },
 	})
 	if err != nil {
 		c.t.Fatal(err)
@@ -116,9 +112,9 @@ func TestStarvedNodeConnectsToAllMembers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, processor := newPipeCluster(t, 99), make(chan struct{}, 1)
 		for id := kv.NodeID(2); id <= 99; id++ {
-			c.startNode(id, release.Current, c.dial)
+			c.startNode(id, c.dial)
 		}
-		a := c.startNode(1, release.Current, func(ctx context.Context, network, addr string) (net.Conn, error) {
+		a := c.startNode(1, func(ctx context.Context, network, addr string) (net.Conn, error) {
 			conn, err := c.dial(ctx, network, addr)
 			var writes atomic.Int64
 			return hookedConn{conn, func() bool {
@@ -141,8 +137,8 @@ func TestSlowHandshake(t *testing.T) {
 	for members, succeeds := range map[int]bool{smallCluster: false, smallCluster + 1: true} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newPipeCluster(t, members)
-			c.startNode(2, release.Current, c.dial)
-			a := c.startNode(1, release.Current, func(ctx context.Context, network, addr string) (net.Conn, error) {
+			c.startNode(2, c.dial)
+			a := c.startNode(1, func(ctx context.Context, network, addr string) (net.Conn, error) {
 				conn, err := c.dial(ctx, network, addr)
 				delay := sync.OnceFunc(func() { time.Sleep(3 * time.Second) })
 				return hookedConn{conn, func() bool { delay(); return true }}, err
@@ -154,12 +150,12 @@ func TestSlowHandshake(t *testing.T) {
 	}
 }
 
-// A starved node of release 0.7 closes a connection after 2 s, which must not look as if it had TLS disabled.
+// A starved node that counts few members closes a connection after 2 s, which must not look as if it had TLS disabled.
 func TestLateCloseCountsAsTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newPipeCluster(t, 99)
 		c.hasTLS = true
-		a := c.startNode(1, release.Current, func(context.Context, string, string) (net.Conn, error) {
+		a := c.startNode(1, func(context.Context, string, string) (net.Conn, error) {
 			near, far := net.Pipe()
 			go io.Copy(io.Discard, far) //nolint:errcheck // ends when the pipe is closed
 			time.AfterFunc(2*time.Second, func() { far.Close() })
@@ -177,8 +173,8 @@ func TestReturnedPeerLeavesTheQueueOfSilentOnes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newPipeCluster(t, 99)
 		var hasResumed atomic.Bool
-		b := c.startNode(2, release.Current, c.dial)
-		a := c.startNode(1, release.Current, func(ctx context.Context, network, addr string) (net.Conn, error) {
+		b := c.startNode(2, c.dial)
+		a := c.startNode(1, func(ctx context.Context, network, addr string) (net.Conn, error) {
 			if addr == formatPipeAddress(2) && hasResumed.Load() {
 				return c.dial(ctx, network, addr)
 			}
@@ -225,8 +221,8 @@ func TestSilentPeersDoNotBlockDials(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newPipeCluster(t, test.members)
-				c.startNode(2, release.Current, c.dial)
-				a := c.startNode(1, release.Current, func(ctx context.Context, network, addr string) (net.Conn, error) {
+				c.startNode(2, c.dial)
+				a := c.startNode(1, func(ctx context.Context, network, addr string) (net.Conn, error) {
 					if addr == formatPipeAddress(2) {
 						return c.dial(ctx, network, addr)
 					}
@@ -247,26 +243,24 @@ func TestSilentPeersDoNotBlockDials(t *testing.T) {
 	}
 }
 
-// An idle link of a large cluster carries fewer pings, unless the peer expects the old rate. At every size, it
-// stays open while the peer lives, and ends equally soon after the peer has fallen silent.
+// An idle link of a large cluster carries fewer pings. At every size, it stays open while the peer lives, and ends
+// equally soon after the peer has fallen silent.
 func TestPingsOfAnIdleLink(t *testing.T) {
 	for _, test := range []struct {
 		name        string
 		members     int
-		peer        release.Number
 		least, most uint64 // frames that the dialer sends in a minute
 	}{
-		{"small cluster", smallCluster, release.Current, 85, 95},
-		{"large cluster", 99, release.Current, 35, 40},
-		{"large cluster with 0.7", 99, release.V07, 85, 95},
+		{"small cluster", smallCluster, 85, 95},
+		{"large cluster", 99, 35, 40},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newPipeCluster(t, test.members)
 				var isCut atomic.Bool
-				b := c.startNode(2, test.peer, c.dial)
+				b := c.startNode(2, c.dial)
 				time.Sleep(300 * time.Millisecond) // the two nodes tick at different times
-				a := c.startNode(1, release.Current, func(ctx context.Context, network, addr string) (net.Conn, error) {
+				a := c.startNode(1, func(ctx context.Context, network, addr string) (net.Conn, error) {
 					conn, err := c.dial(ctx, network, addr)
 					return hookedConn{conn, func() bool { return !isCut.Load() }}, err
 				})
@@ -291,7 +285,7 @@ func TestPingsOfAnIdleLink(t *testing.T) {
 func TestPaceToleratesDifferentCounts(t *testing.T) {
 	const limit = 5
 	for members := 1; members < 1000; members++ {
-		sender, receiver := choosePace(members+2*smallCluster, release.Current, limit), choosePace(members, release.Current, limit)
+		sender, receiver := choosePace(members+2*smallCluster, limit), choosePace(members, limit)
 		for i := range sender {
 			if longestGap := sender[i].pingAfter + 1; longestGap >= receiver[i].maxSilent {
 				t.Fatalf("%d members, lane %d: %+v sends too rarely for %+v", members, i, sender[i], receiver[i])

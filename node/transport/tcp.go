@@ -356,9 +356,8 @@ func (t *TCP) livenessLoop() {
 			return
 		case <-ticker.C:
 		}
-		members := t.opts.CountMembers()
+		pace := choosePace(t.opts.CountMembers(), t.opts.silentTicks())
 		for _, k := range t.allLinks() {
-			pace := choosePace(members, k.release, t.opts.silentTicks())
 			if tick%pace[laneSmall].pingAfter == 0 {
 				k.requestEcho()
 			}
