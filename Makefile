@@ -111,10 +111,10 @@ linearizable: ## check every data command on real processes under faults, for DU
 	$(GO) test ./chaos/replay -tags e2e -count=1 -timeout=0 -v -run='^TestLinearizable$$' -replay.for=$(DURATION) $(OPTIONS)
 
 # The previous release, for the tests of upgrades. It is built from this repository's history, which a shallow clone lacks.
-bin/starling-0.7:
-	rm -rf bin/_0.7 && mkdir -p bin/_0.7 && git archive c5788b8e | tar -x -C bin/_0.7
-	CGO_ENABLED=0 $(GO) build -C bin/_0.7 -trimpath -pgo=off -buildvcs=false -o ../starling-0.7 ./cmd/starling
-	rm -rf bin/_0.7
+bin/starling-0.8:
+	rm -rf bin/_0.8 && mkdir -p bin/_0.8 && git archive 5fe3a978 | tar -x -C bin/_0.8
+	CGO_ENABLED=0 $(GO) build -C bin/_0.8 -trimpath -pgo=off -buildvcs=false -o ../starling-0.8 ./cmd/starling
+	rm -rf bin/_0.8
 
 .PHONY: bench
 bench: ## run the benchmarks that match BENCH (.), COUNT (1) times

@@ -31,7 +31,7 @@ func findPreviousRelease(t *testing.T) string {
 	t.Helper()
 	previous := os.Getenv("CHAOS_LAST_RELEASE")
 	if previous == "" {
-		t.Skip("CHAOS_LAST_RELEASE is not set: run make bin/starling-0.7, and set it to the absolute path of that file")
+		t.Skip("CHAOS_LAST_RELEASE is not set: run make bin/starling-0.8, and set it to the absolute path of that file")
 	}
 	return previous
 }

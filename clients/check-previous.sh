@@ -10,7 +10,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 installed=$work/installed
 mkdir "$work/source" "$installed"
-git archive c5788b8e | tar -x -C "$work/source" # the commit of bin/starling-0.7
+git archive 5fe3a978 | tar -x -C "$work/source" # the commit of bin/starling-0.8
 git init --quiet "$work/source"                 # build.sh lists the files with git
 cd "$work/source/clients"
 

@@ -7,7 +7,7 @@ import (
 
 // Release is the release that this source tree belongs to or will become. Nodes of two consecutive releases
 // can run in one cluster.
-const Release = "0.8"
+const Release = "0.9"
 
 // Version returns the module version if the program was installed from a tagged module. Otherwise it returns
 // [Release], followed by the commit if the build recorded one.

@@ -65,7 +65,7 @@ and bindfs. To install etcd and bindfs on Debian: apt-get install etcd-server bi
 
 Examples:
   starling bench gray compare --cassandra bin/cassandra --json gray.json --svg gray.svg
-  starling bench gray compare --stores starling --faults pause,disk --binary ./starling-0.7`
+  starling bench gray compare --stores starling --faults pause,disk --binary ./starling-0.8`
 }
 
 // Validate checks the flags after they are parsed.

@@ -60,7 +60,7 @@ func checkDisruption(t *testing.T, mode string, how disruption) {
 	c.Seeds = 3
 	if how.isUpgrade {
 		if c.Program = os.Getenv("CHAOS_LAST_RELEASE"); c.Program == "" {
-			t.Fatal("CHAOS_LAST_RELEASE is not set: run make bin/starling-0.7, and set it to the absolute path of that file")
+			t.Fatal("CHAOS_LAST_RELEASE is not set: run make bin/starling-0.8, and set it to the absolute path of that file")
 		}
 	}
 	d := startRedisNodes(t, c, mode, "open")

@@ -327,7 +327,7 @@ var repairRows = []row{
 }
 
 func upgradeCommand(cycles int) string {
-	return "make -s bin/starling-0.7 && CHAOS_LAST_RELEASE=$PWD/bin/starling-0.7 " + scriptedTest("TestUpgradeAndBack", cycles)
+	return "make -s bin/starling-0.8 && CHAOS_LAST_RELEASE=$PWD/bin/starling-0.8 " + scriptedTest("TestUpgradeAndBack", cycles)
 }
 
 // inputRows are the scorecard's tests that send invalid input to servers which they start themselves.

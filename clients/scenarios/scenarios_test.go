@@ -39,7 +39,7 @@ func TestClients(t *testing.T) {
 	}
 	cluster := clustertest.New(t, 3, 3)
 	nodes := cluster.StartFounders("--partitions=16", "--durability=async")
-	isPrevious := strings.Contains(mustSend(t, http.MethodGet, nodes[0].Listen, "/cluster", ""), `"oldest_release":"0.7"`)
+	isPrevious := strings.Contains(mustSend(t, http.MethodGet, nodes[0].Listen, "/cluster", ""), `"oldest_release":"0.8"`)
 	t.Run("cart/python", func(t *testing.T) { checkCart(t, nodes[0].Listen, "python", python, "cart.py") })
 	t.Run("cart/typescript", func(t *testing.T) { checkCart(t, nodes[0].Listen, "typescript", "node", "cart.mjs") })
 	mustSend(t, http.MethodPut, nodes[0].Listen, "/v1/buckets/group~one", `{"home": true}`)
@@ -186,7 +186,7 @@ func (r *runner) runSteps(t *testing.T, isPrevious bool) {
 	t.Helper()
 	for _, scenario := range strings.Split(strings.ReplaceAll(readFile(t, "scenarios.txt"), "\n ", " "), "\n== ")[1:] {
 		lines := strings.Split(strings.TrimSpace(scenario), "\n")
-		if isPrevious && strings.HasSuffix(lines[0], "(needs 0.8)") {
+		if isPrevious && strings.HasSuffix(lines[0], "(needs 0.9)") {
 			continue
 		}
 		for _, step := range lines[1:] {

@@ -53,6 +53,7 @@ nfpms:
       - {src: bin/stage/copyright, dst: /usr/share/doc/starling/copyright, file_info: *text}
       - {src: bin/stage/THIRD-PARTY-LICENSES, dst: /usr/share/doc/starling/THIRD-PARTY-LICENSES, file_info: *text}
       - {src: bin/stage/changelog.gz, dst: /usr/share/doc/starling/changelog.gz, file_info: *text}
+      - {src: CHANGELOG.md, dst: /usr/share/doc/starling/CHANGELOG.md, file_info: *text}
       - {src: docs/upgrading.md, dst: /usr/share/doc/starling/upgrading.md, file_info: *text}
       - {src: bin/stage/node.toml, dst: /usr/share/doc/starling/examples/node.toml, file_info: *text}
       - {src: bin/stage/starling.1.gz, dst: /usr/share/man/man1/starling.1.gz, file_info: *text}

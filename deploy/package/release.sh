@@ -56,7 +56,8 @@ gzip -9n <<END >bin/stage/changelog.gz
 starling ($(tr - '~' <<<"$DEB_VERSION")) unstable; urgency=medium
 
   * Built from commit $(git rev-parse HEAD).
-  * Before an upgrade, read /usr/share/doc/starling/upgrading.md.
+  * Before an upgrade, read CHANGELOG.md and upgrading.md
+    in /usr/share/doc/starling.
 
  -- $MAINTAINER  $(git log -1 --format=%cD)
 END

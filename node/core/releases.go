@@ -25,7 +25,7 @@ import (
 // OldestRelease returns the oldest release in the cluster. It is the gate for every feature that the previous release
 // would misunderstand:
 //
-//	if c.OldestRelease() >= release.V08 { ... }
+//	if c.OldestRelease() >= release.V09 { ... }
 //
 // It never waits for the disk or the network, and takes no lock unless the cluster has changed. Members, joining nodes
 // and live non-members all count. A member that is down counts with the release that it last ran, or as

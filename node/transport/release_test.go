@@ -13,7 +13,7 @@ import (
 
 func TestReleaseDecidesAdmission(t *testing.T) {
 	for stated, want := range map[release.Number]release.Number{
-		release.Current: release.Current, release.Previous: release.Previous, release.V06: release.V06, 0: release.V04,
+		release.Current: release.Current, release.Previous: release.Previous, release.V07: release.V07, 0: release.V04,
 	} {
 		for _, inbound := range []bool{false, true} {
 			c := newCluster(t)
@@ -37,7 +37,7 @@ func TestReleaseDecidesAdmission(t *testing.T) {
 				t.Errorf("%v, inbound %t: noted release %q, and the call returned %v", want, inbound, got, err)
 			}
 			refused, ok := errors.AsType[*transport.HandshakeError](err)
-			if err != nil && (!ok || !strings.Contains(refused.Text, "run 0.7 on every node before 0.8")) {
+			if err != nil && (!ok || !strings.Contains(refused.Text, "run 0.8 on every node before 0.9")) {
 				t.Errorf("%v, inbound %t: the refusal is %v", want, inbound, err)
 			}
 		}

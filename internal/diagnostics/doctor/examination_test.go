@@ -70,7 +70,7 @@ func TestExamine(t *testing.T) {
 			})
 		},
 		"FAIL  n2 runs a release that cannot share a cluster with that of n1: " +
-			"upgrade one release at a time, and run 0.7 on every node before 0.8 on any": func(s *State) {
+			"upgrade one release at a time, and run 0.8 on every node before 0.9 on any": func(s *State) {
 			unreached(s, 0, schema.UnreachablePeer{Node: "n2", Reason: schema.UnreachableVersion})
 		},
 		"FAIL  n2 cannot be reached by n1, n3 at 10.0.0.2:8901: open the port, or set --advertise-host": func(s *State) {

@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/internal/base/duration"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -62,11 +61,7 @@ func (e *examination) checkRollbackBlockers(node string, report schema.RepairSta
 			"the settings of %s could not be checked, because %s is unreadable or invalid", node, r.ConfigFile)
 	}
 	for _, s := range r.Settings {
-		// A node of the previous release reports the settings and values that were new in that release.
-		if parsed, err := duration.Parse(s.Value); err == nil {
-			e.addf(Fail, "", fmt.Sprintf("write %v instead", parsed),
-				"%s has %s=%s in a %s, but %v accepts no days", node, s.Name, s.Value, s.Source, release.Previous)
-		} else if setting.Find(s.Name).IsNew() {
+		if setting.Find(s.Name).IsNew() { // a node of the previous release reports the settings that were new in that release
 			e.found = append(e.found, explainNewSetting(node, s, quote(r.ConfigFile)))
 		}
 	}

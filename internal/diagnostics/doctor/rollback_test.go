@@ -25,14 +25,13 @@ func TestExamineRollback(t *testing.T) {
 	}{
 		{OK, "nothing", schema.RepairState{Quarantined: 1, Rollback: schema.Rollback{WasLinked: true, IsStandby: true}}},
 		{OK, "nothing", schema.RepairState{Links: []schema.LinkState{{State: "active"}}}},
-		{OK, "nothing", withSetting("trace-export-keys", schema.SourceFlag, "")}, // as release 0.7 reports
+		{OK, "nothing", withSetting("scrub-every", schema.SourceVariable, "7d")}, // as release 0.8 reports
 		{OK, "nothing", withSetting("advertise-ports", schema.SourceVariable, "1:2")},
-		{Fail, "write 168h0m0s instead", withSetting("scrub-every", schema.SourceVariable, "7d")},
 		{Fail, "n2 refuses writes", schema.RepairState{LostFile: "MANIFEST"}},
 		{Fail, "settings of n2 could not be checked", schema.RepairState{Rollback: schema.Rollback{IsConfigInvalid: true}}},
 		{Fail, `new-limit\W*=/d' "a b"`, withSetting("new-limit", schema.SourceFile, "")},
-		{Fail, "--new-limit, which 0.7 refuses", withSetting("new-limit", schema.SourceFlag, "")},
-		{Warn, "STARLING_NEW_LIMIT, which 0.7 ignores", withSetting("new-limit", schema.SourceVariable, "")},
+		{Fail, "--new-limit, which 0.8 refuses", withSetting("new-limit", schema.SourceFlag, "")},
+		{Warn, "STARLING_NEW_LIMIT, which 0.8 ignores", withSetting("new-limit", schema.SourceVariable, "")},
 	} {
 		s := healthyState()
 		s.Repairs["n2"] = c.report

@@ -4,14 +4,11 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"reflect"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/alecthomas/kong"
 
-	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/setting"
 )
@@ -51,25 +48,5 @@ func TestNewSettingsAreReportedWithTheirSources(t *testing.T) {
 		if got := fmt.Sprint(report.Settings, report.IsConfigInvalid); got != step.want {
 			t.Errorf("with %q: got %s, want %s", step.text, got, step.want)
 		}
-	}
-}
-
-func TestDurationsInDaysAreReported(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "node.toml")
-	if err := os.WriteFile(path, []byte("scrub-every = '7d'\nzone = '1d'\ntimeout = '2s'\n"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	t.Setenv("STARLING_REAP_AFTER", "1d12h")
-	var line struct {
-		Serve ServeCmd `cmd:""`
-	}
-	days := kong.TypeMapper(reflect.TypeFor[time.Duration](), kong.MapperFunc(base.DecodeDuration))
-	parser := kong.Must(&line, FlagDefaults(), kong.PostBuild(BindVariables), days)
-	if _, err := parser.Parse([]string{CommandName, "--config", path, "--exchange-every", "2d", "--reap-every=3d"}); err != nil {
-		t.Fatal(err)
-	}
-	const want = "[{exchange-every flag 2d} {reap-every flag 3d} {reap-after variable 1d12h} {scrub-every file 7d}]"
-	if got := fmt.Sprint(line.Serve.reportNewSettings().Settings); got != want {
-		t.Errorf("got %s, want %s", got, want)
 	}
 }

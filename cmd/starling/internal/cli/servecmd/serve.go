@@ -23,7 +23,6 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/resp"
 )
 
@@ -52,7 +51,6 @@ type ServeCmd struct {
 	unknownVariables []unknownVariable
 	file             loadedFile
 	overrides        map[string]string // see findOverrides
-	overridesInDays  []schema.NewSetting
 }
 
 // The non-default values of --durability, --join and --access.
@@ -80,7 +78,7 @@ Examples:
 
 // BeforeResolve is a kong hook that adds the configuration file, if there is one, as a source of flag values.
 func (c *ServeCmd) BeforeResolve(k *kong.Context) error {
-	c.overrides, c.overridesInDays = findOverrides(k), findOverridesInDays(k)
+	c.overrides = findOverrides(k)
 	for _, f := range k.Flags() {
 		if f.Name != configFlag {
 			continue
