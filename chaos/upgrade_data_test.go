@@ -8,15 +8,17 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 )
 
 // recordedReleases maps releases to the commits in the names of their archives, which [recordRelease] wrote. A test in
 // package badgerengine checks the records in these archives individually.
-var recordedReleases = map[string]string{"0.4": "40677aa", "0.5": "b9f13c7", "0.6": "20171f0", "0.7": "c5788b8"}
+var recordedReleases = map[string]string{"0.4": "40677aa", "0.5": "b9f13c7", "0.6": "20171f0", "0.7": "c5788b8", "0.8": "5fe3a97"}
 
 // unpackRelease returns a cluster that is not running yet, and whose directory holds the archive of the given commit.
 func unpackRelease(t *testing.T, commit string, nodes int, files ...string) *clustertest.Cluster {
@@ -65,7 +67,8 @@ func TestServesDataOfReleases(t *testing.T) {
 		t.Run(release+"/directories", func(t *testing.T) {
 			s := unpackRelease(t, commit, founders)
 			node := resumeRecordedCluster(s)
-			if checkRecordedData(s, node); isBefore06 {
+			checkRecordedData(s, node)
+			if checkRecordedExpiries(t, release, node); isBefore06 {
 				return
 			}
 			site := &standbySite{Cluster: s, nodes: []*clustertest.Node{node}}
@@ -80,6 +83,7 @@ func TestServesDataOfReleases(t *testing.T) {
 			mustRun(s, clustertest.Binary, "backup", "verify", filepath.Join(s.Dir, backupDir))
 			s.MustCLI(node.URL, "backup", "restore", filepath.Join(s.Dir, backupDir))
 			checkRecordedData(s, node)
+			checkRecordedExpiries(t, release, node)
 		})
 		t.Run(release+"/export", func(t *testing.T) {
 			s := unpackRelease(t, commit, 1, exportDir)
@@ -175,6 +179,38 @@ func checkRecordedData(s *clustertest.Cluster, node *clustertest.Node) {
 		}
 	}
 	checkSampleData(s.T, node, taggedBucket)
+}
+
+// checkRecordedExpiries reads the sets of [writeExpiries] and [writeWithoutMajority], which archives have since release 0.8. In that
+// release, a value's TTL applies to the whole key. Expired sets must stay empty even after a write, and the others must still expire.
+func checkRecordedExpiries(t *testing.T, release string, node *clustertest.Node) {
+	t.Helper()
+	if slices.Contains([]string{"0.4", "0.5", "0.6", "0.7"}, release) {
+		return
+	}
+	web := rawClient{t: t, nodes: []string{node.URL}, http: clustertest.HTTPClient}
+	expect := func(path, want string) {
+		t.Helper()
+		if r := web.send(t.Context(), node.URL, http.MethodGet, path, "", ""); !r.ok() || !strings.Contains(string(r.body), want) {
+			t.Errorf("GET %s: %d %s, want %s", path, r.status, r.body, want)
+		}
+	}
+	for _, key := range []string{"renewed", "beside-value", "beside-deleted-value"} {
+		expect("/set/plain/"+key, `[]`)
+		web.mustSend(http.MethodPut, "/kv/plain/"+key+"?overwrite=true", "later")
+		web.mustSend(http.MethodPost, "/set/plain/"+key, `{"add": ["rice"]}`)
+		expect("/set/plain/"+key, `["rice"]`)
+	}
+	if time.Now().Year() >= 2037 { // longestTTL passes
+		return
+	}
+	for _, key := range []string{
+		"expiring/renewed", "expiring/renewed-alone", "expiring/beside-value", "expiring/beside-deleted-value",
+		"sessions/default", "sessions/default-alone",
+	} {
+		expect("/set/"+key, `["milk","tea"]`)
+		expect("/expire/"+key, `"expires":"2037-`)
+	}
 }
 
 // checkSampleData reads and changes the data of [writeSampleData]. firstBucket is the bucket of Redis database 0.

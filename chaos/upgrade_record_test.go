@@ -57,12 +57,15 @@ func recordRelease(t *testing.T, archive string) {
 	}
 	s.MustCLI(nodes[0].URL, "bucket", "set", ordersBucket, "--reap-after=2h", "--replicas-only", "--quota=1GB")
 	writeCompressedOrders(nodes, 0)
+	s.MustCLI(nodes[0].URL, "bucket", "set", "sessions", "--ttl="+longestTTL)
 	writeCrossedRetries(web, nodes)
 	site := &standbySite{Cluster: s, nodes: nodes}
 	site.runCommand("token create --role read --label checkout")
 	site.runCommand("put plain/deleted outdated") // a restore point must remove this value from the follower's backup
 	stopFollower := site.startFollower(s.DataDir(pointsDir) + " --every=1s --with-tokens")
 	clustertest.Await(t, "the follower has a backup", func() bool { return hasOutdatedValue(s) })
+	writeExpiries(web)
+	writeOverwrites(web, nodes)
 	writeSampleData(web, nodes[0])
 	site.runCommand("bucket set " + queueBucket + " --quota=1GB") // its saved totals include collections and future expiries
 	stopFollower(os.Interrupt)
@@ -216,14 +219,16 @@ func putAsRetry(web *rawClient, node *clustertest.Node, target, value string, id
 }
 
 // writeCrossedRetries stores two writes in one order on the first node, and in the opposite order on the others. Each has then replaced
-// the other, so the merged record keeps both, with a marker.
+// the other, so the merged record keeps both, with a marker. While the first node is alone, it also runs [writeWithoutMajority].
 func writeCrossedRetries(web *rawClient, nodes []*clustertest.Node) {
 	const key = "plain/retried-crosswise"
 	first, second := kv.NewWriteID(time.Now().Add(-time.Millisecond), rand.Uint64), kv.NewWriteID(time.Now(), rand.Uint64)
+	web.mustSend(http.MethodPost, "/set/expiring/renewed-alone?w=all&ttl=3000d", `{"add": ["milk"]}`)
 	nodes[1].Stop()
 	nodes[2].Stop()
 	putAsRetry(web, nodes[0], key+"?w=1", "milk", first)
 	putAsRetry(web, nodes[0], key+"?w=1&overwrite=true", "eggs", second)
+	writeWithoutMajority(&rawClient{t: web.t, nodes: []string{nodes[0].URL}, http: web.http})
 	nodes[0].Stop()
 	clustertest.StartAll(nodes[1:]...)
 	putAsRetry(web, nodes[1], key+"?w=2", "eggs", second)
@@ -231,6 +236,53 @@ func writeCrossedRetries(web *rawClient, nodes []*clustertest.Node) {
 	clustertest.StartAll(nodes[0])
 	awaitStable(nodes)
 	web.awaitAgreement("/kv/" + key + "?")
+}
+
+// longestTTL is about the longest that HTTP accepts. Exports change when it passes, so its keys are in buckets without a recorded export.
+const longestTTL = "3650d"
+
+// writeWithoutMajority stores the forms of counters and expiries that a replica uses if it may have missed an earlier write.
+func writeWithoutMajority(alone *rawClient) {
+	alone.t.Helper()
+	alone.mustSend(http.MethodPost, "/counter/plain/counted-alone?w=1", `{"add": 7}`)
+	alone.mustSend(http.MethodPost, "/set/expiring/renewed-alone?w=1&ttl="+longestTTL, `{"add": ["tea"]}`)
+	alone.mustSend(http.MethodPost, "/set/sessions/default-alone?w=1", `{"add": ["milk", "tea"]}`)
+}
+
+// writeExpiries gives sets an expiry in each way: with a change, through the TTL of a value under the same key, and by deleting
+// that value. The keys in the bucket plain expire during the recording.
+func writeExpiries(web *rawClient) {
+	web.t.Helper()
+	const items = `{"add": ["milk", "tea"]}`
+	for bucket, ttl := range map[string]string{"plain": "2s", "expiring": longestTTL} {
+		web.mustSend(http.MethodPost, "/set/"+bucket+"/renewed?w=all&ttl="+ttl, items)
+		for _, key := range []string{bucket + "/beside-value", bucket + "/beside-deleted-value"} {
+			web.mustSend(http.MethodPost, "/set/"+key+"?w=all", items)
+			web.mustSend(http.MethodPut, "/kv/"+key+"?w=all&ttl="+ttl, "eggs")
+		}
+		web.mustSend(http.MethodDelete, "/kv/"+bucket+"/beside-deleted-value?w=all&overwrite=true", "")
+	}
+	web.mustSend(http.MethodPost, "/set/sessions/default?w=all", items)
+}
+
+// writeOverwrites stores values that a concurrent overwrite hides, and the notice that an overwrite leaves for a large value on
+// a single replica.
+func writeOverwrites(web *rawClient, nodes []*clustertest.Node) {
+	web.t.Helper()
+	clustertest.Await(web.t, "overwrites overlap", func() bool {
+		var writers sync.WaitGroup
+		for _, node := range nodes {
+			id := kv.NewWriteID(time.Now(), rand.Uint64)
+			header := http.Header{"X-Starling-Write-Id": {id.String()}, "X-Starling-Attempt": {"1"}}
+			writers.Go(func() {
+				web.sendWithHeader(web.t.Context(), node.URL, http.MethodPut, "/kv/plain/raced?overwrite=true&w=all", node.Name, header)
+			})
+		}
+		writers.Wait()
+		return len(describeCopy(nodes[0], "plain", "raced").Siblings) > 1
+	})
+	putAsRetry(web, nodes[0], "rare/noticed?n=1", largeSample(), kv.NewWriteID(time.Now(), rand.Uint64))
+	putAsRetry(web, nodes[0], "rare/noticed?overwrite=true&w=all", "milk", kv.NewWriteID(time.Now(), rand.Uint64))
 }
 
 var owedHints = regexp.MustCompile(`(?m)^starling_hints_owed\S* [1-9]`)

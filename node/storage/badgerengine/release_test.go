@@ -25,10 +25,12 @@ var writeGolden = flag.String("write-golden", "", "write the golden file for the
 // Since 0.2, the archives hold values, siblings, large values, tombstones, TTLs, counters and collections. Release 0.3
 // adds lists and streams. Since 0.4, an archive is a cluster with blob files, hints, pending writes and a crashed node.
 // Release 0.5 adds compressed values, and 0.6 a link, a quota and an access token. Release 0.7 adds the saved totals
-// of quotas, which package totals checks, and the markers of retried writes.
+// of quotas, which package totals checks, and the markers of retried writes. Release 0.8 adds hidden overwrites, notices,
+// writes without a majority, and the expiries that changes and deletes set.
 func TestReleasesOpen(t *testing.T) {
 	for release, commit := range map[string]string{
 		"0.1": "4f30ae9", "0.2": "6999e0b", "0.3": "3ea77b2", "0.4": "40677aa", "0.5": "b9f13c7", "0.6": "20171f0", "0.7": "c5788b8",
+		"0.8": "5fe3a97",
 	} {
 		t.Run(release, func(t *testing.T) {
 			name := "testdata/release-" + commit
@@ -80,6 +82,29 @@ func TestRetryMarkersOfRelease07(t *testing.T) {
 	}
 	if r := records["at-home"]; !r.DroppedAnswer(kv.NewWriteID(time.UnixMilli(1), func() uint64 { return uint64(client) })) {
 		t.Error("the record of a linearizable bucket has no marker")
+	}
+}
+
+// TestMarkersOfRelease08 ensures that the archive, and so its golden file, has each marker that release 0.8 added.
+func TestMarkersOfRelease08(t *testing.T) {
+	const restorable, notice, flagMask vclock.Actor = 0x7265_7472_6965_6425, 0x7265_7472_6965_6426, 0x666c_6167_6765_6421
+	s := openRecordedStore(t, filepath.Join(releasedata.Unpack(t, "testdata/release-5fe3a97.tar.gz"), "n2"), "n2")
+	records := make(map[string]kv.Record)
+	for partition := range uint16(16) {
+		if err := s.ScanPartition(partition, func(k kv.Key, r kv.Record) error { records[k.Name] = r; return nil }); err != nil {
+			t.Fatal(err)
+		}
+	}
+	raced := records["raced"]
+	if len(raced.Live) < 2 {
+		t.Fatalf("concurrent overwrites have left %d versions", len(raced.Live))
+	}
+	for name, marker := range map[string]vclock.Actor{
+		"retried-crosswise": restorable, "noticed": notice, "raced": raced.Live[0].Dot.Actor ^ flagMask,
+	} {
+		if clock := records[name].Clock; clock.Counter(marker) == 0 {
+			t.Errorf("%s lacks the marker %x in %v", name, marker, clock)
+		}
 	}
 }
 

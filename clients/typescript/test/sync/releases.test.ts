@@ -11,7 +11,7 @@ import { openDevice, overwrite, readServer } from "./device.js";
 import { FakeProfile, FakeServer } from "./fakes.js";
 import { mergeWords, readTexts } from "./support.js";
 
-const releases = { "0.5": "b9f13c7", "0.6": "20171f0", "0.7": "c5788b8" };
+const releases = { "0.5": "b9f13c7", "0.6": "20171f0", "0.7": "c5788b8", "0.8": "5fe3a97" };
 const scope = "notes/";
 const binary = { data: new Uint8Array([0, 255, 10]), contentType: "image/png", meta: { owner: "ann" } };
 
