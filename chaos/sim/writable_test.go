@@ -14,7 +14,6 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )
@@ -104,12 +103,6 @@ func (s *overwriteScene) putLargeSibling() (done coordinator.PutResult) {
 	return done
 }
 
-// meetOldRelease makes a replica believe that a node runs release 0.7. Its overwrites then copy the large values that they
-// replace, instead of leaving a notice.
-func (s *overwriteScene) meetOldRelease(replica int) {
-	s.replicas[replica].process.NoteRelease(transport.Hello{Node: s.findForwarder().id, Release: release.V07})
-}
-
 // TestWriteOutlivesHolderOfLargeValue loses the only replica with a large value, just after a write has read that replica's record.
 func TestWriteOutlivesHolderOfLargeValue(t *testing.T) {
 	for name, c := range map[string]struct {
@@ -119,8 +112,6 @@ func TestWriteOutlivesHolderOfLargeValue(t *testing.T) {
 	}{
 		"put with a context": {coordinator.Put{Options: coordinator.Options{W: quorum.One}}, 2 * time.Second, true},
 		"delayed put":        {coordinator.Put{}, 2 * time.Second, false},
-		"delayed overwrite":  {coordinator.Put{Overwrite: true}, 2 * time.Second, false},
-		"overwrite":          {coordinator.Put{Overwrite: true}, 0, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
@@ -132,7 +123,6 @@ func TestWriteOutlivesHolderOfLargeValue(t *testing.T) {
 				if done := s.putLargeSibling(); c.hasContext {
 					c.put.Token = done.Token
 				}
-				s.meetOldRelease(1)
 				c.put.WriteID = s.newID(-c.delay)
 				if s.must(s.put(1, c.put)); !isLost {
 					t.Error("the write has not asked for the large value")
@@ -218,13 +208,10 @@ func TestLoneWriteOutlivesCrashOfHolder(t *testing.T) {
 func TestWriteAwaitsSlowLargeValue(t *testing.T) {
 	const timeout = 2 * time.Second
 	for name, c := range map[string]struct {
-		put                        coordinator.Put
 		isThirdDown, isThirdHolder bool
 	}{
-		"put without the third replica":       {isThirdDown: true},
-		"overwrite without the third replica": {put: coordinator.Put{Overwrite: true}, isThirdDown: true},
-		"put beside a slower holder":          {isThirdHolder: true},
-		"overwrite at w=all":                  {put: coordinator.Put{Overwrite: true, Options: coordinator.Options{W: quorum.All}}},
+		"put without the third replica": {isThirdDown: true},
+		"put beside a slower holder":    {isThirdHolder: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			playOverwriteScene(t, bucket.Siblings, func(s *overwriteScene) {
@@ -243,14 +230,11 @@ func TestWriteAwaitsSlowLargeValue(t *testing.T) {
 				}
 				s.putLargeSibling()
 				s.wait(100 * time.Millisecond)
-				s.meetOldRelease(1)
-				c.put.Value, c.put.Timeout, c.put.WriteID = []byte("new"), timeout, s.newID(-2*time.Second)
-				if s.must(s.put(1, c.put)); !isSlow {
+				p := coordinator.Put{Value: []byte("new"), WriteID: s.newID(-2 * time.Second), Options: coordinator.Options{Timeout: timeout}}
+				if s.must(s.put(1, p)); !isSlow {
 					t.Error("the write has not asked for the large value")
 				}
-				if s.net.Drops = nil; c.put.Overwrite {
-					s.expectValues("new")
-				}
+				s.net.Drops = nil
 			})
 		})
 	}

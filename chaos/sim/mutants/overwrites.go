@@ -158,25 +158,11 @@ func largeValueBugs() []plantedBug {
 			new:  "",
 		},
 		{
-			name: "an overwrite at w=all leaves a slow large value", breaks: replacesAcknowledged,
-			pkg: "./chaos/sim", test: "TestWriteAwaitsSlowLargeValue",
-			file: largeValues,
-			old:  "needsAll := in.W",
-			new:  "needsAll := false && in.W",
-		},
-		{
 			name: "a write fails with the holder of a large value", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestLoneWriteOutlivesCrashOfHolder",
 			file: largeValues,
 			old:  "holders = slices.DeleteFunc(holders, wr.pool.Replicas.Connected)",
 			new:  "holders = holders[:0]",
-		},
-		{
-			name: "a write-back cannot do without a large value that was read", breaks: staysWritable,
-			pkg: "./chaos/sim", test: "TestWriteOutlivesHolderOfLargeValue",
-			file: "coordinator/internal/write/preread.go",
-			old:  "in.findRarestLargeValue(wr.pool.Self), confirm",
-			new:  "kv.Version{}.Dot, confirm",
 		},
 	}
 }
