@@ -13,8 +13,6 @@ type Contact struct {
 	// Uncompared has the peers with which the node has not compared all shared partitions since it lost contact with them, and the
 	// time of that loss. The time is zero for a restart.
 	Uncompared map[kv.NodeID]time.Time
-	// IsReturning is true after a restart, while the node is connected to a peer but has finished no such comparison.
-	IsReturning bool
 }
 
 // pauseFactor times [Config.ShortInterval] is the gap between two runs of the scheduler that shows a pause of the process.
@@ -116,7 +114,6 @@ func (x *Exchanger) Contact() Contact {
 		case (p == nil && c.isRestarted) || c.isOverdue(x.Now(), pauseFactor*x.ShortInterval):
 			out.Uncompared[n.id] = c.lastRun
 		}
-		out.IsReturning = out.IsReturning || (c.isRestarted && x.Peers.Connected(n.id))
 	}
 	return out
 }

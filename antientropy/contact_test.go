@@ -53,18 +53,14 @@ func TestContactAfterRestartAndPause(t *testing.T) {
 			return false
 		}
 		x := New(cfg)
-		if c.expectUncompared(x, 2, 3); !x.Contact().IsReturning {
-			c.t.Error("the node is not returning")
-		}
+		c.expectUncompared(x, 2, 3)
 		ctx, stop := context.WithCancel(c.t.Context())
 		defer stop()
 		c.ended.Go(func() { x.Run(ctx) })
 		c.wait(100 * time.Millisecond)
 		c.expectUncompared(x, 2, 3)
 		c.wait(5 * time.Second)
-		if c.expectUncompared(x); x.Contact().IsReturning {
-			c.t.Error("the node is still returning")
-		}
+		c.expectUncompared(x)
 		pause <- 5 * time.Second
 		for len(pause) > 0 {
 			c.wait(time.Millisecond)

@@ -18,7 +18,6 @@ import (
 	"github.com/starling-kv/starling/internal/base/broadcast"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/redis/monitor"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/httpd"
@@ -124,10 +123,6 @@ var errCatchingUp = httpd.NotReady("it is catching up, and may lack keys")
 func (u usageService) reportLag(out *schema.NodeUsage) error {
 	stats := u.RepairStats()
 	if stats.HintCounts == nil {
-		return errCatchingUp
-	}
-	// Release 0.7 believes any total, so it must get none from a returning node. One with hints may be ahead of the others instead.
-	if stats.Contact.IsReturning && len(stats.HintCounts) == 0 && u.OldestRelease() < release.V08 {
 		return errCatchingUp
 	}
 	out.Hints, out.Uncompared = stats.HintCounts, make(map[kv.NodeID]int64)

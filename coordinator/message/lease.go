@@ -20,7 +20,7 @@ const MaxLeasePause = 64 * time.Millisecond
 type LeaseRequest struct {
 	Fence Fence
 	Key   kv.Key
-	ID    uint64 // identifies the lease; never zero, and higher for each lease of a process (random in release 0.7)
+	ID    uint64 // identifies the lease; never zero, and higher for each lease of a process
 	// Holder identifies the requesting process. A replica grants a process a new lease even while that
 	// process's previous lease is on record, because the release message may just be late. That is safe,
 	// because a process never uses two leases on one key at once.
@@ -59,7 +59,6 @@ const reservationTime = 4 * MaxLeasePause
 
 // Handle grants or releases a lease. It returns [ErrLeased] if the lease is held by, or reserved for, another
 // process, or if the time is before NotBefore. It also does so while the same process holds a lease with a higher ID.
-// Release 0.7 chooses IDs at random, so after a lost release such a node may have to ask several times.
 func (l *LeaseTable) Handle(req LeaseRequest, now time.Time) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -18,7 +18,7 @@ import (
 //  3. All nodes accept writes again. After missed deletes, they would refuse writes instead.
 //
 // Hints show which writes a replica has missed, but they can be dropped, and their holder can be down. So each node also reports the
-// peers with which it has not compared its data since it lost contact. Release 0.7 reports neither.
+// peers with which it has not compared its data since it lost contact.
 
 // Lag is what the members know about missed writes.
 type Lag struct {
@@ -31,9 +31,7 @@ type Lag struct {
 func AssessLag(reports map[kv.NodeID]schema.NodeUsage) (lag Lag, current, lagging []kv.NodeID) {
 	lag = Lag{make(map[kv.NodeID]map[uint16]int), make(map[kv.NodeID]map[kv.NodeID]int64)}
 	for id, r := range reports {
-		if lag.uncompared[id] = r.Uncompared; r.Uncompared == nil {
-			lag.uncompared[id] = inferUncompared(id, reports)
-		}
+		lag.uncompared[id] = r.Uncompared
 		for target, counts := range r.Hints {
 			if lag.missed[target] == nil {
 				lag.missed[target] = make(map[uint16]int)
@@ -45,13 +43,8 @@ func AssessLag(reports map[kv.NodeID]schema.NodeUsage) (lag Lag, current, laggin
 	}
 	all := slices.Sorted(maps.Keys(reports))
 	current = slices.DeleteFunc(slices.Clone(all), func(id kv.NodeID) bool { return len(lag.missed[id]) > 0 })
-	// Both ends of a broken connection report it. The node that was away has lost more peers, so it is set aside first. In a tie,
-	// so is a node of release 0.7, which may have lost more than is known.
-	slices.SortStableFunc(all, func(a, b kv.NodeID) int {
-		return cmp.Or(
-			cmp.Compare(len(lag.uncompared[b]), len(lag.uncompared[a])), cmp.Compare(len(reports[a].Uncompared), len(reports[b].Uncompared)),
-		)
-	})
+	// Both ends of a broken connection report it. The node that was away has lost more peers, so it is set aside first.
+	slices.SortStableFunc(all, func(a, b kv.NodeID) int { return cmp.Compare(len(lag.uncompared[b]), len(lag.uncompared[a])) })
 	for _, id := range all {
 		isUncompared := func(peer kv.NodeID) bool { _, is := lag.uncompared[id][peer]; return is }
 		if !slices.Contains(current, id) || slices.ContainsFunc(current, isUncompared) {
@@ -59,17 +52,6 @@ func AssessLag(reports map[kv.NodeID]schema.NodeUsage) (lag Lag, current, laggin
 		}
 	}
 	return lag, current, lagging
-}
-
-// inferUncompared returns the peers that have lost contact with a node of release 0.7, which does not report them itself.
-func inferUncompared(id kv.NodeID, reports map[kv.NodeID]schema.NodeUsage) map[kv.NodeID]int64 {
-	peers := make(map[kv.NodeID]int64)
-	for peer, r := range reports {
-		if lost, isLost := r.Uncompared[id]; isLost {
-			peers[peer] = lost
-		}
-	}
-	return peers
 }
 
 // stillInContact is the [source.lastContact] of a replica that has compared its data with another, and has not lost it since.

@@ -92,16 +92,6 @@ func TestStaleReplicaIsPassedOver(t *testing.T) {
 	}
 }
 
-// Nodes 1 and 3 run release 0.7, and one of them has returned. Only node 2 has noticed.
-func TestLagOfRelease07(t *testing.T) {
-	for _, away := range []kv.NodeID{1, 3} {
-		_, _, lagging := AssessLag(map[kv.NodeID]schema.NodeUsage{1: {}, 2: {Uncompared: map[kv.NodeID]int64{away: 5}}, 3: {}})
-		if !slices.Equal(lagging, []kv.NodeID{away}) {
-			t.Errorf("node %v was away, but %v are lagging", away, lagging)
-		}
-	}
-}
-
 // A replica returns after the others have failed. Its old total does not count, but its new writes and deletes do.
 func TestLoneStaleReplica(t *testing.T) {
 	l := computeLayout(t, 5)
