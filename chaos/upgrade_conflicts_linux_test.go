@@ -20,8 +20,8 @@ import (
 	"github.com/starling-kv/starling/kv/kvjson"
 )
 
-// TestUpgradeWithConflicts makes replicas diverge after the upgrade of each node, in the ways that the two releases resolve
-// differently. They must converge each time. It then rolls back all nodes, whose records now have the markers of this release.
+// TestUpgradeWithConflicts makes replicas diverge after the upgrade of each node, in the ways that need special rules of a
+// merge. They must converge each time. It then rolls back all nodes, which must show the same data.
 func TestUpgradeWithConflicts(t *testing.T) {
 	t.Parallel()
 	previous := findPreviousRelease(t)
@@ -36,12 +36,9 @@ func TestUpgradeWithConflicts(t *testing.T) {
 		c.restartAs(clustertest.Binary, c.nodes[i])
 		l = &conflictLoad{conflictCluster: c, prefix: fmt.Sprintf("%d-", i+1)}
 		l.run(c.nodes[lone])
-		if i < founders-1 && l.hasMarker("ring", restorableMarker) {
-			t.Error("broken: merges may restore values, although a node of the previous release withdraws locks without a tombstone")
-		}
+		l.checkResults()
+		l.checkMarkers()
 	}
-	l.checkResults()
-	l.checkMarkers()
 
 	shown := make(map[string][]string)
 	for _, path := range l.paths {
@@ -50,7 +47,7 @@ func TestUpgradeWithConflicts(t *testing.T) {
 	for _, node := range c.nodes {
 		c.restartAs(previous, node)
 		for path, want := range shown {
-			if got := c.readValues(node, path+"?r=all"); !matchesAfterRollback(path, got, want) {
+			if got := c.readValues(node, path+"?r=all"); !slices.Equal(got, want) {
 				t.Errorf("broken: %s at %s is %.40q after the rollback, and was %.40q", path, node.Name, got, want)
 			}
 		}
@@ -65,17 +62,6 @@ func TestUpgradeWithConflicts(t *testing.T) {
 	c.mustSend(c.nodes[1], "POST /counter/shop/"+l.prefix+"stock", `{"add": -1}`)
 	l.expect("/counter/shop/"+l.prefix+"stock", `{"value":97}`)
 	c.awaitEqualRecords()
-}
-
-// matchesAfterRollback reports whether the previous release, which ignores the flags of versions, shows what this one has shown.
-func matchesAfterRollback(path string, got, want []string) bool {
-	switch {
-	case strings.Contains(path, "race"): // hidden overwrites appear as siblings
-		return len(want) == 1 && slices.Contains(got, want[0])
-	case strings.HasPrefix(path, "/set/sessions/"): // the lone node's default TTL wins, so the expired member returns
-		return len(got) == 1 && strings.Contains(got[0], "guest")
-	}
-	return slices.Equal(got, want)
 }
 
 // conflictCluster is three nodes on a network that the test can partition. Each is a replica of every key.
@@ -371,7 +357,7 @@ func (l *conflictLoad) expect(path string, want ...string) {
 	}
 }
 
-// checkResults checks the results that hold only if all nodes run this release.
+// checkResults checks the results of the conflicts.
 func (l *conflictLoad) checkResults() {
 	l.expect(l.makePath("/counter/shop", "stock"), `{"value":98}`)
 	l.expect(l.makePath("/counter/shop", "hits"), `{"value":1}`)
@@ -411,7 +397,7 @@ func (l *conflictLoad) hasMarker(key string, marker uint64) bool {
 	return slices.Contains(l.listActors(key), marker)
 }
 
-// checkMarkers ensures that the load has left every kind of marker that the previous release does not know.
+// checkMarkers ensures that the load has left the markers that both releases must interpret alike.
 func (l *conflictLoad) checkMarkers() {
 	for key, marker := range map[string]uint64{"ring": restorableMarker, "rare-put-n1": noticeMarker, "rare-delete-n1": noticeMarker} {
 		if !l.hasMarker(key, marker) {
