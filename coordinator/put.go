@@ -3,12 +3,10 @@ package coordinator
 import (
 	"context"
 	"errors"
-	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/home"
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -78,12 +76,6 @@ func (c *Coordinator) Mutate(ctx context.Context, e Mutation) (MutationResult, e
 	return c.finishMutation(ctx, e, done, err)
 }
 
-// errRenewalUnsupported is temporary, because a node that has just joined may not know the others' releases yet.
-var errRenewalUnsupported = &kv.Error{
-	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: "a ttl on a change needs release 0.8 on all nodes: finish the upgrade, or omit ttl and set the expiry with /expire",
-}
-
 // applyMutation is like [Coordinator.Mutate], but does not clear the expiry of a key that has become empty. It
 // appends the internal operations, which change records that clients cannot name.
 func (c *Coordinator) applyMutation(ctx context.Context, e Mutation, internal ...Op) (MutationResult, error) {
@@ -92,9 +84,6 @@ func (c *Coordinator) applyMutation(ctx context.Context, e Mutation, internal ..
 	}
 	if err := c.pool.CheckClockSync(); err != nil {
 		return MutationResult{}, err
-	}
-	if e.TTL != 0 && c.pool.OldestRelease() < release.V08 {
-		return MutationResult{}, errRenewalUnsupported
 	}
 	e.Ops = append(e.Ops, internal...)
 	done, err := c.Put(ctx, e.ToPut())

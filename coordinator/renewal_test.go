@@ -10,7 +10,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -280,16 +279,5 @@ func TestRefusedChangeDoesNotRenew(t *testing.T) {
 			}
 		}
 		w.checkTTL(n, "after a refused change", time.Minute)
-	})
-}
-
-func TestRenewalNeedsUpgradedNodes(t *testing.T) {
-	runWorld(t, 3, func(w *world) {
-		n := w.nodes[0]
-		n.pool.OldestRelease = func() release.Number { return release.V07 }
-		if _, err := n.Mutate(context.Background(), w.renewing(time.Minute, set(item("tea"), ""))); !errors.Is(err, errRenewalUnsupported) {
-			t.Errorf("got %v", err)
-		}
-		w.checkMembers(n, 0)
 	})
 }

@@ -114,7 +114,7 @@ const (
 	replacesAttempts             // the token's attempts follow the flags
 	isFirstAttempt               // [Put.FirstAttempt], which a home does not need
 	hasDeadline                  // [Put.Expires] follows the attempts
-	renewsKey                    // [Put.RenewsKey], which needs release 0.8
+	renewsKey                    // [Put.RenewsKey]
 	firstUnknownWriteFlag
 )
 

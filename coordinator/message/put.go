@@ -46,7 +46,7 @@ type Put struct {
 	Ops          []Op
 	Precondition Precondition // must hold for Ops to be applied
 	// RenewsKey makes a mutation also set the expiry of the whole key, to TTL after the mutation's timestamp.
-	// Otherwise a mutation's TTL is the bucket's default. Release 0.7 cannot decode this field.
+	// Otherwise a mutation's TTL is the bucket's default.
 	RenewsKey bool
 
 	// ReadSet is set if Ops are the writes of a script. It lists the data that the script has read, so that
@@ -113,7 +113,7 @@ type PutResult struct {
 	Expiry   int64    // the key's expiry time after a mutation, in Unix milliseconds; 0 for never
 
 	// Kinds lists the kinds of data (set, hash, ...) that the key held, if the mutation has a precondition. After a delete,
-	// it lists the collections that remain, unless a node runs release 0.7.
+	// it lists the collections that remain.
 	Kinds []kv.ItemKind
 }
 

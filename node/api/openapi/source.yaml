@@ -219,7 +219,7 @@ paths:
         - name: ttl
           description: >-
             Atomically with the change, makes the whole key expire after this time, from 1 second to 10 years. A bare number means
-            seconds. Without it, the key keeps its expiry. All nodes must run release 0.8 or later.
+            seconds. Without it, the key keeps its expiry.
           schema: Duration
           example: 30m
       requestBody: {required: true, json: CounterUpdate}
