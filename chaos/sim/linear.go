@@ -34,6 +34,8 @@ type LinearConfig struct {
 	Regions bool
 	// Zones, if not 0, is the number of zones that the nodes declare.
 	Zones int
+	// Upgrades lets one node alternate between this release and the previous one: see [plan.Plan.WithUpgrade].
+	Upgrades bool
 	// Log, if set, receives every event.
 	Log io.Writer
 }
@@ -128,6 +130,9 @@ func newLinearRun(seed uint64, cfg LinearConfig, nodes int) *linearRun {
 			FoldEntries: 1 + rng.IntN(4), FoldTotals: 1, FoldQuiet: time.Second,
 		},
 	}})
+	if cfg.Upgrades {
+		r.plan = r.plan.WithUpgrade()
+	}
 	if cfg.Log != nil {
 		r.sched.Log = cfg.Log
 	}

@@ -21,7 +21,7 @@ var (
 // TestLinearizable checks that linearizable buckets reply to Redis clients as a single server would. The
 // flags -sim.seed, -sim.from, -sim.seeds, -sim.for and -sim.log work as for TestSim.
 func TestLinearizable(t *testing.T) {
-	cfg := LinearConfig{Scene: *linearSceneFlag, NoFaults: *linearNoFaultsFlag, Regions: *regionsFlag}
+	cfg := LinearConfig{Scene: *linearSceneFlag, NoFaults: *linearNoFaultsFlag, Regions: *regionsFlag, Upgrades: *upgradeFlag}
 	first, count := *fromFlag, cmp.Or(*seedsFlag, runCount(32, 600))
 	if *seedFlag >= 0 {
 		first, count = uint64(*seedFlag), 1
@@ -51,7 +51,7 @@ func TestLinearizable(t *testing.T) {
 func linearReplayCommand(seed uint64) string {
 	words := []string{fmt.Sprintf("go test ./chaos/sim -run '^TestLinearizable$' -sim.seed=%d", seed)}
 	flag.Visit(func(f *flag.Flag) {
-		if strings.HasPrefix(f.Name, "linear.") || f.Name == "sim.regions" {
+		if strings.HasPrefix(f.Name, "linear.") || f.Name == "sim.regions" || f.Name == "sim.upgrade" {
 			words = append(words, "-"+f.Name+"="+f.Value.String())
 		}
 	})

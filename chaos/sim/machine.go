@@ -171,11 +171,16 @@ func (m *machine) start() error {
 	if err := c.Views().Learn(m.w.view); err != nil {
 		return fmt.Errorf("%w, then %w", err, c.Close())
 	}
+	runs := m.w.plan.ChooseRelease(m.index, m.starts)
+	if m.index+1 == m.w.plan.UpgradedNode { // the node's own features then depend on its release too
+		c.NoteRelease(transport.Hello{Node: m.id, Release: runs})
+	}
 	err = c.Connect(m, func(h transport.Handler) (transport.Transport, error) {
 		if m.w.wrapHandler != nil {
 			h = m.w.wrapHandler(c, h)
 		}
 		p.endpoint = m.w.net.Join(m.id, m.name, c.Store().Starts(), h)
+		p.endpoint.Release = runs
 		p.endpoint.Core.Store(c)
 		return p.endpoint, nil
 	})

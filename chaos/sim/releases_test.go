@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"fmt"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -10,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -82,4 +84,29 @@ func TestOldNodeClosesTheGate(t *testing.T) {
 			t.Errorf("with a member that all others refuse: %v", err)
 		}
 	})
+}
+
+// All nodes must turn the new features on when the last one is upgraded, and off when it is rolled back.
+func TestGateFollowsUpgradeAndRollback(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newLinearRun(1, LinearConfig{Upgrades: true}, 3)
+		r.start()
+		defer r.stop()
+		for _, want := range []release.Number{release.Previous, release.Current, release.Previous, release.Current} {
+			r.wait(5 * time.Second)
+			for _, m := range r.machines {
+				checkOldestRelease(t, fmt.Sprint("at ", r.sched.Now()), m, want)
+			}
+			r.startFault(plan.Kill, r.machines[r.plan.UpgradedNode-1], nil, time.Second)
+		}
+	})
+}
+
+func TestLinearizableDuringUpgrade(t *testing.T) {
+	trials.SkipUnlessSlow(t)
+	for seed := range runCount(8, 100) {
+		if r := RunLinear(t, seed, LinearConfig{Upgrades: true}); r.Failure != "" {
+			t.Fatalf("seed %d, scene %s: %sreplay it: %s -sim.upgrade", seed, r.Scene, r.Failure, linearReplayCommand(seed))
+		}
+	}
 }

@@ -33,6 +33,7 @@ var (
 	quietFlag = flag.Bool("sim.checker", false, "stop at the first failure and print only its seed and checkers")
 
 	devicesFlag = flag.Bool("sim.devices", true, "give the clients of basic and mixed plans wrong clocks, and check every refusal")
+	upgradeFlag = flag.Bool("sim.upgrade", false, "let one node alternate between this release and the previous one in all seeds")
 )
 
 // maxFailedSeeds ends a timed run early, because more failures than this probably have the same cause.
@@ -100,6 +101,9 @@ func drawFromFlags(t *testing.T, seed uint64) []plan.Plan {
 	contended := plan.DrawContended(seed)
 	isForced := *hedgeFlag || seed%5 == 4
 	basic.ForcesHedging, mixed.ForcesHedging, contended.ForcesHedging = isForced, isForced, isForced
+	if *upgradeFlag || (*devicesFlag && seed%7 == 5) {
+		basic, mixed, contended = basic.WithUpgrade(), mixed.WithUpgrade(), contended.WithUpgrade()
+	}
 	second := mixed
 	if seed%4 == 3 {
 		second = contended

@@ -54,6 +54,8 @@ type Plan struct {
 	Watched bool
 	// HasDevices is true if the plan comes from [Plan.WithDevices].
 	HasDevices bool
+	// UpgradedNode is the index plus one of the node that changes its release, or 0 for none: see [Plan.WithUpgrade].
+	UpgradedNode int
 	// HomedKey selects the one key that is stored in a linearizable bucket ([HomedBucket]). It is the key's
 	// number plus one, so that 0 means none.
 	HomedKey int
@@ -210,6 +212,9 @@ func (p Plan) String() string {
 	}
 	if p.ReplicasOnly {
 		fmt.Fprintf(&b, "replicas_only from %v\n", p.ReplicasOnlyAt)
+	}
+	if p.UpgradedNode > 0 {
+		fmt.Fprintf(&b, "n%d begins with the previous release, and changes it at each restart\n", p.UpgradedNode-1)
 	}
 	for _, l := range lines {
 		b.WriteString(l.text + "\n")

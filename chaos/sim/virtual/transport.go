@@ -2,6 +2,7 @@ package virtual
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -11,6 +12,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/random"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/transport"
@@ -29,6 +31,8 @@ type Endpoint struct {
 	// tests of the transport.
 	Core  atomic.Pointer[core.Core]
 	peers map[kv.NodeID]admittedPeer // peers that passed the handshake; used only on the scheduler's goroutine
+	// Release, if not zero, replaces the release in the node's handshakes.
+	Release release.Number
 	// displacedAt holds the IDs of the nodes that have disconnected this process, because its data directory was replaced.
 	displacedAt sync.Map
 
@@ -384,7 +388,7 @@ func (e *Endpoint) admitPeer(o *Endpoint, byOther bool) error {
 	if e.peers == nil {
 		e.peers = make(map[kv.NodeID]admittedPeer)
 	}
-	hello.Name = o.self.Name
+	hello.Name, hello.Release = o.self.Name, cmp.Or(o.Release, hello.Release)
 	e.Core.Load().NoteRelease(hello)
 	e.peers[o.id] = admittedPeer{o, hello.Peer()}
 	return nil
