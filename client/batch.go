@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/binary"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
 	"slices"
@@ -62,35 +63,73 @@ type Batch struct {
 type BatchResult struct {
 	Object
 
-	Status int // the HTTP status that the request would have had on its own
+	Status int // the HTTP status that the request would have had on its own, or 0 if it got none
 	// SiblingCount is the key's number of values after a write that did not replace them all, and otherwise 0.
 	SiblingCount int
 	Err          error // nil, or an [*Error] whose WriteID can go into [BatchRequest.WriteID] for a retry
 }
 
 // Batch sends up to 1000 requests together, and returns their results in the same order. It retries a batch that fails as a
-// whole, but not single requests that fail. If a condition of an atomic batch is false, the error has the code
-// [kv.CodePrecondition], and [kv.Error.Requests] names the requests. Nodes of release 0.4 refuse the call.
+// whole, but a single request only if a node refuses the write ID that the client has generated. If a condition of an atomic
+// batch is false, the error has the code [kv.CodePrecondition], and [kv.Error.Requests] names the requests. Nodes of release
+// 0.4 refuse the call.
 func (c *Client) Batch(ctx context.Context, requests []BatchRequest, b Batch) ([]BatchResult, error) {
 	req, err := c.newBatchRequest(requests, b)
 	if err != nil {
 		return nil, &Error{Op: req.op, Outcome: kv.NotApplied, Err: err}
 	}
 	results, err := c.sendBatch(ctx, req, requests)
-	if err == nil && req.sendAttempt && c.cfg.Attempts > 1 && refusesAllIDs(requests, results) {
-		return c.sendBatch(ctx, req, requests)
+	if err == nil && req.hasOwnID {
+		c.replaceRefusedIDs(ctx, requests, b, results)
 	}
 	return results, err
 }
 
-// refusesAllIDs reports whether every write has failed because of its ID, and was certainly not applied.
-func refusesAllIDs(requests []BatchRequest, results []BatchResult) bool {
-	for i, r := range results {
-		if requests[i].Op != BatchGet && (CodeOf(r.Err) != kv.CodeWriteIDExpired || OutcomeOf(r.Err) != kv.NotApplied) {
-			return false
+// replaceRefusedIDs repeats the writes whose generated IDs were refused, as first attempts under new IDs, and updates their results.
+func (c *Client) replaceRefusedIDs(ctx context.Context, requests []BatchRequest, b Batch, results []BatchResult) {
+	for round := 1; round < c.cfg.Attempts; round++ {
+		var refused []BatchRequest
+		var targets []*BatchResult
+		for i := range results {
+			if r := &results[i]; requests[i].WriteID.IsZero() && allowsNewID(r.Err) {
+				refused, targets = append(refused, requests[i]), append(targets, r)
+			}
+		}
+		if len(refused) == 0 || c.sleep(ctx, c.backoffDelay(&attemptLog{attempts: round})) != nil {
+			return
+		}
+		req, err := c.newBatchRequest(refused, b)
+		if err != nil {
+			return
+		}
+		c.cfg.OnRetry(targets[0].Err)
+		repeated, err := c.sendBatch(ctx, req, refused)
+		if failed, ok := errors.AsType[*Error](err); ok { // returning it would hide the results of the other requests
+			repeated = splitBatchError(failed, refused)
+		}
+		for i := range repeated {
+			*targets[i] = repeated[i]
 		}
 	}
-	return true
+}
+
+// allowsNewID reports whether a write has failed because of its ID, and was certainly not applied.
+func allowsNewID(err error) bool {
+	return err != nil && CodeOf(err) == kv.CodeWriteIDExpired && OutcomeOf(err) == kv.NotApplied
+}
+
+// splitBatchError returns a result for each write of a batch that has failed as a whole.
+func splitBatchError(failed *Error, writes []BatchRequest) []BatchResult {
+	results := make([]BatchResult, len(writes))
+	for i := range writes {
+		own := *failed
+		own.Op, own.Key = string(writes[i].Op), writes[i].Key
+		if !own.WriteID.IsZero() {
+			own.WriteID = deriveWriteID(own.WriteID, i)
+		}
+		results[i].Err = &own
+	}
+	return results
 }
 
 // refusesAnyWrite reports whether the response to a batch refuses a write because of its ID or its condition.

@@ -19,6 +19,7 @@ import (
 // Config configures a [Client]. The zero value of each field selects its default.
 type Config struct {
 	// Attempts is the maximum number of attempts for one request, across all endpoints. The default is 8.
+	// A write gets one more if its first attempt succeeds while a retry is still in doubt.
 	Attempts int
 	// OnRetry, if set, is called with the error of every failed attempt that will be retried. It may be
 	// called concurrently.

@@ -56,7 +56,7 @@ func (c *Client) noteRefusedID(req request, id kv.WriteID, err error) bool {
 	if !req.sendAttempt || CodeOf(err) != kv.CodeWriteIDExpired {
 		return false
 	}
-	if req.header.Get(headerAttempt) == "1" {
+	if req.isFirstAttempt() {
 		c.clock.NoteRefusal(id.Issued())
 	}
 	return true

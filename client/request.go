@@ -49,6 +49,7 @@ type request struct {
 	hasFallback bool          // whether the caller has another way if the condition fails or too few replicas reply
 	timer       *time.Timer   // ends the current attempt
 	flight      *flight       // the current attempt, if the rules for silent nodes apply to it
+	retries     *retryLog     // set in the attempts that start before the result of a first attempt has been reported
 
 	// encodeBody is set if the write ID goes into the body instead of a header.
 	encodeBody func(kv.WriteID) ([]byte, error)
@@ -76,6 +77,9 @@ func (r request) targetURL(base *url.URL) *url.URL {
 }
 
 func (r request) isWrite() bool { return r.hasOwnID || !r.writeID.IsZero() }
+
+// isFirstAttempt reports whether the current attempt tells the node that it repeats nothing.
+func (r request) isFirstAttempt() bool { return r.header.Get(headerAttempt) == "1" }
 
 // attemptLog records the failed attempts of one request.
 type attemptLog struct {
@@ -191,8 +195,16 @@ func (c *Client) explainHeadFailure(ctx context.Context, e *endpoint, req reques
 	return res, err
 }
 
-// tryEndpoint sends req to e once, and updates the health of e from the result.
+// tryEndpoint sends req to e once, and records the attempt in req.retries if that is set.
 func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req request) (response, error) {
+	if req.retries == nil {
+		return c.sendAndUpdateHealth(ctx, e, req)
+	}
+	return req.retries.track(&req, func() (response, error) { return c.sendAndUpdateHealth(ctx, e, req) })
+}
+
+// sendAndUpdateHealth sends req to e once, and updates the health of e from the result.
+func (c *Client) sendAndUpdateHealth(ctx context.Context, e *endpoint, req request) (response, error) {
 	res, err := c.sendIfPathIsKept(ctx, e, req)
 	if err != nil {
 		return response{status: res.status}, c.noteUnreachable(ctx, e, err)

@@ -2,8 +2,11 @@ package client
 
 import (
 	"context"
+	"errors"
 	"io"
 	"net/http"
+	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -26,6 +29,29 @@ func TestEarlyWriteIDIsReplacedOnlyIfNotApplied(t *testing.T) {
 		}
 		if _, err := c.Put(t.Context(), key, Value{}, Write{Blind: true, WriteID: done.WriteID}); err == nil || len(tr.requests) != 3 {
 			t.Errorf("with the caller's ID: %v", err)
+		}
+	})
+}
+
+func TestBatchRepeatsWritesWithRefusedIDsAsFirstAttempts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		doubtful := strings.Replace(answerExpired, "not_applied", "unknown", 1)
+		c, tr := newScriptedClient(t,
+			respondToBatch(answerApplied, answerExpired, doubtful, answerExpired), respondToBatch(answerApplied, answerExpired),
+			step{status: 400, body: `{"code":"bad_request","outcome":"unknown"}`})
+		results, err := c.Batch(t.Context(), slices.Repeat([]BatchRequest{{Op: BatchPut, Key: key}}, 4), Batch{})
+		if err != nil || results[0].Err != nil || results[1].Err != nil || CodeOf(results[2].Err) != kv.CodeWriteIDExpired {
+			t.Fatalf("the batch returned %+v, %v", results, err)
+		}
+		for i, want := range []int{4, 2, 1} {
+			if r := tr.requests[i]; r.header.Get(headerAttempt) != "1" || strings.Count(r.body, "write_id") != want {
+				t.Errorf("request %d had the headers %v and the body %s", i, r.header, r.body)
+			}
+		}
+		failed, _ := errors.AsType[*Error](results[3].Err)
+		if id := failed.WriteID.String(); failed.Outcome != kv.Unknown || !strings.Contains(tr.requests[2].body, id) ||
+			strings.Contains(tr.requests[1].body, id) {
+			t.Errorf("the last write has not failed under its new ID: %v", failed)
 		}
 	})
 }

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net/http"
@@ -192,6 +193,7 @@ func (r result) isConclusive(req *request) bool {
 // says that the result is that of the whole request.
 //
 // The first attempt stays open. After a short pause it may succeed where the retry is refused, or show that nothing was applied.
+// Its success counts only once no retry is in doubt: see confirm.go.
 func (c *Client) tryWithBackup(ctx context.Context, e *endpoint, req request, run *attemptLog) (r result, isFinal bool) {
 	if !c.mayBackUp(ctx, &req, run) {
 		r.res, r.err = c.tryEndpoint(ctx, e, req)
@@ -203,29 +205,45 @@ func (c *Client) tryWithBackup(ctx context.Context, e *endpoint, req request, ru
 	defer endBackup()
 	var backup *result
 	var backupRun attemptLog
+	retries := retryLog{cancel: endBackup}
 	finish := c.runWhenSilent(req.flight, run.tried, func(isHedge bool) {
 		backupRun = run.clone()
-		backup = c.makeBackupAttempts(backupCtx, e, req, &backupRun, isHedge)
+		backup = c.makeBackupAttempts(backupCtx, e, req, &backupRun, &retries, isHedge)
 		if backup.isConclusive(&req) || (req.hasFallback && CodeOf(backup.err) == kv.CodePrecondition) {
 			endFirst()
 		}
 	})
 	r.res, r.err = c.tryEndpoint(firstCtx, e, req)
 	isDecided := r.err == nil || r.isConclusive(&req)
-	if isDecided {
+	awaitsRetries := r.err == nil && req.isFirstAttempt()
+	if awaitsRetries {
+		c.confirmWrite(backupCtx, e, req, r.res, &retries)
+	} else if isDecided {
 		endBackup()
 	}
 	finish()
+	if awaitsRetries && !retries.isSettled { // the request continues as if the response had been lost
+		backups := len(retries.retries) - 1 // the confirmation does not count as an attempt
+		run.attempts, run.sent = run.attempts+backups, run.sent+backups
+		return result{err: cmp.Or(ctx.Err(), errUnconfirmed)}, false
+	}
 	if backup == nil || isDecided {
 		r.res.inDoubt = backup != nil && req.isWrite()
 		return r, false
 	}
-	if failed, ok := errors.AsType[*Error](backup.err); ok && req.isWrite() {
-		run.addOutcome(backupRun.outcome, nil)
-		run.addOutcome(attemptOutcome(r.res.status, r.err), failed)
-		failed.Outcome = run.sumOutcome()
+	if req.isWrite() {
+		run.settleOverlap(r, backupRun.outcome, backup.err)
 	}
 	return *backup, true
+}
+
+// settleOverlap corrects the outcome in the error of a write's backup, after the attempt that was silent has failed too.
+func (r *attemptLog) settleOverlap(silent result, backupOutcome kv.Outcome, backupErr error) {
+	if failed, ok := errors.AsType[*Error](backupErr); ok {
+		r.addOutcome(backupOutcome, nil)
+		r.addOutcome(attemptOutcome(silent.res.status, silent.err), failed)
+		failed.Outcome = r.sumOutcome()
+	}
 }
 
 // mayBackUp reports whether other attempts may overlap with this one. Those of a large upload would compete for bandwidth, and the
@@ -235,7 +253,10 @@ func (c *Client) mayBackUp(ctx context.Context, req *request, run *attemptLog) b
 }
 
 // makeBackupAttempts continues a request as if its attempt at e had timed out.
-func (c *Client) makeBackupAttempts(ctx context.Context, e *endpoint, req request, run *attemptLog, isHedge bool) *result {
+func (c *Client) makeBackupAttempts(ctx context.Context, e *endpoint, req request, run *attemptLog, log *retryLog, isHedge bool) *result {
+	if req.isFirstAttempt() {
+		req.retries = log
+	}
 	req.header = req.header.Clone()
 	run.recordFailure(req, e, 0, errSilent, c.cfg.Now())
 	if !isHedge {

@@ -56,7 +56,7 @@ func (p plantedBug) apply(root string) (map[string][]byte, error) {
 func bugs() []plantedBug {
 	return slices.Concat(
 		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(), formerRoleBugs(), recoveringRoleBugs(),
-		disasterBugs(),
+		disasterBugs(), clientRetryBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		logProofBugs(), copyBugs(),
 		matchBugs(), batchBugs(), transitionBugs(), lostVoteBugs(), overwriteBugs(), largeValueBugs(), availabilityBugs(), markerBugs(),

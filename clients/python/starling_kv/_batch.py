@@ -98,9 +98,13 @@ class _Slot:
 
     def encode(self, clock: Clock) -> dict[str, Any]:
         """Encode the request. Its write ID is created only now, because the transport first has to learn the cluster's time."""
-        if self.is_write and "write_id" not in self.fields:
+        if self.needs_id:
             self.fields["write_id"] = clock.create_write_id()
         return self.fields
+
+    @property
+    def needs_id(self) -> bool:
+        return self.is_write and "write_id" not in self.fields
 
     def prepare_retry(self) -> bool:
         """Report whether to send the request again. A refused ID is replaced if it is certain that no attempt was applied."""
@@ -122,6 +126,7 @@ class _Slot:
 def run_batch(transport: Transport, requests: Sequence[_Request], options: BatchOptions) -> Steps[list[Result]]:
     """Send a batch, and then send again those of its requests that may succeed on a retry."""
     pending = slots = [_Slot(request) for request in requests]
+    waiting: list[_Slot] = []
     attempts, sent, session_token = 0, 0, None
 
     def encode_body() -> dict[str, Any]:
@@ -132,7 +137,9 @@ def run_batch(transport: Transport, requests: Sequence[_Request], options: Batch
             yield back_off(attempts)
         call = Call("POST", "batch", options, encode_body, write="body" if any(slot.is_write for slot in pending) else None)
         call.has_new_ids = not any(slot.has_callers_id for slot in pending)
-        call.sent, call.session_token = sent, session_token
+        if not all(slot.needs_id for slot in pending):
+            call.sent = sent
+        call.session_token = session_token
         try:
             results = _parse_results((yield from transport.send(call)), [slot.request for slot in pending])
         except StarlingError as error:
@@ -140,12 +147,15 @@ def run_batch(transport: Transport, requests: Sequence[_Request], options: Batch
                 raise
             # Raising would hide the results of the requests that have succeeded.
             results = [Result(slot.request.key, [], error=copy.copy(error)) for slot in pending]
-        attempts, sent, session_token = attempts + call.attempts, call.sent, call.session_token
+        attempts, sent, session_token = attempts + call.attempts, max(sent, call.sent), call.session_token
         for slot, result in zip(pending, results, strict=True):
             slot.record(result, call.in_doubt, attempts)
             if result.error:
                 transport.learn_from_error(call, result.error)
-        pending = [slot for slot in pending if slot.prepare_retry()]
+        waiting += [slot for slot in pending if slot.prepare_retry()]
+        # Writes that get new IDs have a round of their own, because the attempt number applies to a whole batch.
+        pending = [slot for slot in waiting if slot.needs_id] or waiting
+        waiting = [slot for slot in waiting if slot.needs_id != pending[0].needs_id]
     return [slot.result for slot in slots]
 
 

@@ -14,6 +14,7 @@ from typing import Any, Literal, Self, TypeVar
 import httpx
 
 from ._clock import Clock
+from ._confirm import Effects, WriteEffect, classify_answer, classify_failure, needs_confirmation
 from ._encoding import decode_name, drop_none, format_path, format_query, is_fragile_path, to_bytes, to_seconds
 from ._errors import StarlingError, parse_error
 from ._pool import Endpoint, Pool
@@ -78,6 +79,8 @@ class Call:
     """Says that the caller has another way if the condition fails or too few replicas reply, so that waiting would only delay it."""
 
     tried: list[Endpoint] = field(default_factory=list)
+    retries: list[Effects] | None = None
+    """Set in the attempts that start before the result of a first attempt has been reported. Each adds its effects."""
     retry_at: dict[Endpoint, float] = field(default_factory=dict)
     """When the Retry-After that this request got from each endpoint ends."""
     attempts: int = 0
@@ -234,6 +237,12 @@ class Reply:
             fields = {"code": "bad_response", "message": f"status {self.status}: {text}"}
         return parse_error(self.status, fields, self.call.write is not None)
 
+    def list_effects(self) -> Effects:
+        """Return what a successful attempt has done to its writes."""
+        if self.call.write != "body":
+            return [WriteEffect.APPLIED]
+        return [classify_answer(answer) for answer in self.find_json().get("answers", [])]
+
     def refuses_write(self) -> bool:
         """Report whether a batch has refused a write because of its ID or its condition. The batch as a whole succeeds even then."""
         answers = self.find_json().get("answers", []) if self.call.write == "body" else []
@@ -332,10 +341,10 @@ class Transport:
         monitor, limit = self._steering.monitor(endpoint, call.classify()), call.time_limit
         if monitor.latency and self._pool.has_choice() and call.attempts < self.attempts and call.may_leave_early():
             if self._can_race:
-                return (yield from self._race(monitor, call, self._deliver(monitor, call, token, limit)))
+                return (yield from self._race(monitor, call, self._deliver_tracked(monitor, call, token, limit)))
             if not call.is_long_write() and not call.may_have_condition():
                 limit = self._steering.shorten_limit(monitor, call.tried, limit)
-        return (yield from self._deliver(monitor, call, token, limit))
+        return (yield from self._deliver_tracked(monitor, call, token, limit))
 
     def _race(self, monitor: Monitor, call: Call, attempt: Steps[Reply]) -> Steps[Reply]:
         """Run an attempt, and start the remaining ones beside it if its node stays silent. The write IDs must be fixed by now."""
@@ -343,6 +352,20 @@ class Transport:
         was_overlapping = call.is_overlapping
         backup: Call | None = None
         is_first_refused = False
+        is_numbered_first = bool(call.write) and call.has_new_ids and sent == 1
+        retries: list[Effects] = []
+        applied: Reply | None = None  # The success of an attempt that was numbered 1. See _confirm.py.
+
+        def is_unconfirmed() -> bool:
+            return bool(applied and retries and needs_confirmation(applied.list_effects(), retries))
+
+        def run_attempt() -> Steps[Reply]:
+            nonlocal applied
+            reply = yield from attempt
+            applied = reply if is_numbered_first else None
+            if is_unconfirmed():
+                yield from self._send_confirmation(monitor.endpoint, replace(call, sent=sent + len(retries), retries=retries))
+            return reply
 
         def back_up() -> Steps[Reply]:
             nonlocal backup
@@ -350,11 +373,13 @@ class Transport:
             yield from self._steering.await_silence(monitor, call.tried, may_hedge, call.is_long_write())
             log.info("retrying %s /%s, because %s is silent", call.method, call.path, monitor.endpoint.url)
             call.is_overlapping = True
-            backup = replace(call, sent=sent)
+            backup = replace(call, sent=sent, retries=retries if is_numbered_first else call.retries)
             return (yield from self._send_attempts(backup))
 
         def is_final(outcome: Reply | BaseException, is_first: bool) -> bool:
             nonlocal is_first_refused
+            if applied:
+                return not is_unconfirmed()
             if isinstance(outcome, Reply):
                 return is_first or not outcome.refuses_write()
             is_first_refused |= is_first and isinstance(outcome, StarlingError) and outcome.outcome == "not_applied"
@@ -364,14 +389,37 @@ class Transport:
             return not backup or is_conclusive(outcome, call.is_read)
 
         try:
-            reply: Reply = yield Race(attempt, back_up(), is_final)
+            reply: Reply = yield Race(run_attempt(), back_up(), is_final)
         except StarlingError as error:
             if backup and is_first_refused and not backup.may_be_applied:
                 call.is_overlapping, error.outcome = was_overlapping, "not_applied"
-            raise
+            if not applied:
+                raise
         finally:
             if backup:
                 call.attempts, call.sent = backup.attempts, backup.sent
+        if is_unconfirmed():  # The request continues as if the response had been lost.
+            message = "the first attempt has succeeded, but a retry may still be applied"
+            raise StarlingError("unreachable", message, retryable=True, outcome="unknown")
+        return applied or reply
+
+    def _send_confirmation(self, endpoint: Endpoint, call: Call) -> Steps[None]:
+        """Send one retry that does not count as an attempt. Its result is in call.retries."""
+        with contextlib.suppress(StarlingError):
+            yield from self._deliver_tracked(self._steering.monitor(endpoint, call.classify()), call, call.token, call.time_limit)
+
+    def _deliver_tracked(self, monitor: Monitor, call: Call, token: str, limit: float) -> Steps[Reply]:
+        """Deliver an attempt, and record its effects in call.retries if that is set."""
+        if call.retries is None:
+            return (yield from self._deliver(monitor, call, token, limit))
+        effects: Effects = []
+        call.retries.append(effects)
+        try:
+            reply = yield from self._deliver(monitor, call, token, limit)
+        except StarlingError as error:
+            effects.append(classify_failure(error))
+            raise
+        effects += reply.list_effects()
         return reply
 
     def _deliver(self, monitor: Monitor, call: Call, token: str, limit: float) -> Steps[Reply]:

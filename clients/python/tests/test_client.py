@@ -56,6 +56,13 @@ class ClientTest(unittest.TestCase):
         self.assert_headers("x-starling-attempt", "1", "1", "2", None)
         self.assert_headers("x-starling-write-id", *[write_id] * 4)
 
+    def test_retry_that_a_full_key_refuses_is_repeated_and_keeps_the_doubt(self) -> None:
+        full = Response(503, json={"code": "not_ready", "message": "", "outcome": "not_applied"})
+        bucket = self.connect(Response(504), *[full] * 5, attempts=3)
+        self.assert_fails(lambda: bucket.put("k", "v", context=None), "not_ready", "unknown")
+        self.assert_fails(lambda: bucket.put("k", "v", context=None), "not_ready", "not_applied")
+        self.assert_headers("x-starling-attempt", *"123123")
+
     def test_duration_strings_are_sent_without_days(self) -> None:
         counter = self.connect(*[Response(200, json={"value": 1})] * 3).counter("k")
         for ttl in "1d12h", "1.5d", "90":
@@ -156,6 +163,15 @@ class ClientTest(unittest.TestCase):
         first, second = (json.loads(request.content)["requests"] for request in self.sent)
         self.assertEqual(second, first[1:])
         self.assert_headers("x-starling-attempt", "1", "2")
+
+    def test_batch_repeats_writes_with_refused_ids_as_first_attempts(self) -> None:
+        done, expired = {"status": 204}, {"status": 409, "error": {"code": "write_id_expired", "message": "", "outcome": "not_applied"}}
+        unknown = {"status": 504, "error": {"code": "timeout", "message": ""}}
+        self.connect(*(Response(200, json={"answers": answers}) for answers in ([done, unknown, expired], [expired], [done], [done])))
+        self.assertEqual([r.error for r in self.client.batch(Put("b", key, "v") for key in "abc")], [None] * 3)
+        self.assert_headers("x-starling-attempt", "1", "1", "1", "2")
+        ids = [write["write_id"] for request in self.sent for write in json.loads(request.content)["requests"]]
+        self.assertEqual([ids.index(write_id) for write_id in ids], [0, 1, 2, 3, 4, 1])
 
     def test_listing_continues_after_an_empty_page_but_not_for_ever(self) -> None:
         page = Response(200, json={"keys": ["b"], "next": "b"})

@@ -17,6 +17,8 @@ import httpx
 from httpx import Request, Response
 from starling_kv import AsyncClient, Client, Get, Put, StarlingError
 
+Reaction = tuple[float, Response]  # A node's response, and the delay before it.
+
 
 class Received(NamedTuple):
     node: str
@@ -96,7 +98,8 @@ class AsyncSteeringTest(MockCluster):
             await asyncio.sleep(waited := self.receive(request))
             return self.respond(request, waited)
 
-        self.client = AsyncClient([f"{name}:1" for name in nodes], transport=httpx.MockTransport(handle), **settings)
+        self.transport = httpx.MockTransport(handle)
+        self.client = AsyncClient([f"{name}:1" for name in nodes], transport=self.transport, **settings)
         self.bucket = self.client.bucket("b")
         for _ in range(rounds * len(nodes)):
             await self.bucket.get("k")
@@ -187,6 +190,73 @@ class AsyncSteeringTest(MockCluster):
         self.assertIsNone(result.error)
         first, second = (json.loads(r.request.content) for r in self.find("/v1/batch"))
         self.assertEqual(first, second)
+
+    async def play(self, script: list[Reaction], request: Callable[[], Awaitable[object]], attempts: int) -> str:
+        """Describe a request's result or outcome. The script has a reaction for each attempt, and its last one repeats.
+
+        The node of each attempt is followed by "1" for a first attempt, and by "?" for one without a number.
+        """
+        await self.connect(attempts=attempts)
+        played: list[str] = []
+
+        async def handle(sent: Request) -> Response:
+            if sent.method == "GET":
+                return succeed(sent)
+            delay, response = script[min(len(played), len(script) - 1)]
+            played.append(sent.url.host + {"1": "1", None: "?"}.get(sent.headers.get("x-starling-attempt"), ""))
+            await asyncio.sleep(delay)
+            return response
+
+        with mock.patch.object(self.transport, "handler", handle):
+            try:
+                result = await request()
+            except StarlingError as error:
+                result = error.outcome
+        return f"{result} at {self.now - self.began:.1f} after {' '.join(played)}"
+
+    @in_virtual_time
+    async def test_first_attempt_succeeds_only_once_no_retry_is_in_doubt(self) -> None:
+        async def put() -> str | None:
+            return (await self.bucket.put("k", "v", context=None)).context
+
+        first, done = (1.5, Response(204, headers={"x-starling-context": "first"})), Response(204)
+        silent, expired = (3600, done), Response(409, json={"code": "write_id_expired", "message": "", "outcome": "unknown"})
+        lost, full = Response(504), Response(503, json={"code": "not_ready", "message": "", "outcome": "not_applied"})
+        cases: list[tuple[str, list[Reaction], int, str]] = [
+            ("the retry is silent", [silent, (0, done)], 8, "first at 1.5 after a1 b a"),
+            ("no attempt is left", [silent, (0, done)], 2, "first at 1.5 after a1 b a"),
+            ("the confirmation is silent", [(0.7, done), silent], 8, "first at 1.7 after a1 b a"),
+            ("the confirmation is refused", [(0.7, done), (0, expired)], 8, "first at 1.7 after a1 b a"),
+            ("both are refused", [(0.7, expired), (0, expired)], 8, "first at 1.7 after a1 b a"),
+            ("all retries were refused", [(0, full)], 3, "first at 1.5 after a1 b c"),
+            ("a retry was lost", [(0, lost), (0, expired), (0, done)], 8, "first at 1.5 after a1 b c a"),
+            ("the attempts run out", [(0, lost), (0, full)], 2, "unknown at 1.5 after a1 b a"),
+        ]
+        for name, retries, attempts, expected in cases:
+            with self.subTest(name):
+                self.assertEqual(await self.play([first, *retries], put, attempts), expected)
+        self.assertRegex(await self.play([first, silent], lambda: self.bucket.put("k", "v", context=None, write_id="id"), 8), r"a\? b\?$")
+
+    @in_virtual_time
+    async def test_batch_succeeds_only_once_no_retry_is_in_doubt(self) -> None:
+        async def send() -> list[str | None]:
+            return [r.error.code if r.error else None for r in await self.client.batch([Put("b", "k", "v"), Put("b", "l", "v")])]
+
+        def respond(answer: dict[str, Any]) -> Response:
+            return Response(200, json={"answers": [answer, {"status": 412, "error": {"code": "precondition", "message": ""}}]})
+
+        applied, result = respond({"status": 204}), r"\[None, 'precondition'\]"
+        expired = respond({"status": 409, "error": {"code": "write_id_expired", "message": ""}})
+        unknown = respond({"status": 504, "error": {"code": "timeout", "message": ""}})
+        for retries, attempts, expected in [
+            ([applied], 2, f"{result} at 2.5 after a1 b$"),
+            ([expired], 2, f"{result} at 2.5 after a1 b$"),
+            ([unknown, applied], 2, f"{result} at 2.5 after a1 b a$"),
+            ([unknown, expired], 2, "unknown at 2.5 after a1 b a$"),
+            ([unknown, unknown, applied], 3, f"{result} at ... after a1 b a .$"),
+        ]:
+            with self.subTest(expected):
+                self.assertRegex(await self.play([(2.5, applied), *((0, retry) for retry in retries)], send, attempts), expected)
 
     @in_virtual_time
     async def test_write_is_not_applied_if_both_attempts_are_refused(self) -> None:

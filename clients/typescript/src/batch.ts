@@ -46,6 +46,10 @@ class Slot {
     return encodeRequest(this.request, this.writeId);
   }
 
+  get needsId(): boolean {
+    return this.request.op !== "get" && !this.writeId;
+  }
+
   get hasCallersId(): boolean {
     return this.request.op !== "get" && Boolean(this.request.writeId);
   }
@@ -75,6 +79,7 @@ export async function runBatch(transport: Transport, requests: BatchRequest[], o
   const slots = requests.map((request) => new Slot(transport, request));
   const { sloppy, monotonic, exact, signal } = options;
   let pending = slots;
+  let waiting: Slot[] = [];
   let attempts = 0;
   let sent = 0;
   let sessionToken: string | undefined;
@@ -83,11 +88,12 @@ export async function runBatch(transport: Transport, requests: BatchRequest[], o
       const reply = await transport.send({
         method: "POST", path: "/batch", isBulk: true, options, query: { sloppy, monotonic, exact }, sessionToken,
         write: pending.some((slot) => slot.request.op !== "get") ? "body" : undefined, json: { requests: pending },
-        hasNewIds: !pending.some((slot) => slot.hasCallersId), sent,
+        hasNewIds: !pending.some((slot) => slot.hasCallersId), sent: pending.every((slot) => slot.needsId) ? 0 : sent,
       });
       const results = parseResults(reply, pending.map((slot) => slot.request));
       attempts += reply.call.attempts;
-      ({ sent, sessionToken } = reply.call);
+      sent = Math.max(sent, reply.call.sent);
+      sessionToken = reply.call.sessionToken;
       if (results.some(({ error }) => error?.status === 403)) transport.discardToken(reply.call.token);
       pending.forEach((slot, i) => slot.record(results[i], reply.call.inDoubt, attempts));
       for (const { error } of results) if (error) reply.call.noteRefusedId(error, transport.clock);
@@ -100,7 +106,12 @@ export async function runBatch(transport: Transport, requests: BatchRequest[], o
       }
       break;
     }
-    pending = pending.filter((slot) => attempts < transport.attempts && slot.prepareRetry());
+    if (attempts >= transport.attempts) break;
+    waiting.push(...pending.filter((slot) => slot.prepareRetry()));
+    // Writes that get new IDs have a round of their own, because the attempt number applies to a whole batch.
+    const hasNewIds = waiting.some((slot) => slot.needsId);
+    pending = waiting.filter((slot) => slot.needsId === hasNewIds);
+    waiting = waiting.filter((slot) => slot.needsId !== hasNewIds);
     const error = pending[0]?.result?.error;
     if (error) {
       transport.onRetry(error);

@@ -6,7 +6,10 @@ export interface ClientOptions {
   token?: string | (() => string | Promise<string>);
   /** Replaces the global fetch. It must not retry requests itself. */
   fetch?: (url: string, init: RequestInit) => Promise<Response>;
-  /** The maximum number of attempts for one request, across all nodes. The default is 8. */
+  /**
+   * The maximum number of attempts for one request, across all nodes. The default is 8.
+   * A write gets one more if its first attempt succeeds while a retry is still in doubt.
+   */
   attempts?: number;
   /**
    * Whether to use the cluster's other nodes while the given ones are down. By default this is off in browsers, with HTTPS,

@@ -1,3 +1,4 @@
+import { type Answer, RetryLog } from "./confirm.js";
 import { formatDuration, formatQuery, parseDuration, type Query, toBytes } from "./encoding.js";
 import { badRequest, convertNetworkError, parseError, readErrorBody, StarlingError } from "./errors.js";
 import type { ClientOptions, WriteOptions } from "./options.js";
@@ -85,11 +86,14 @@ export class Reply {
     return parsed;
   }
 
+  /** The results of a batch whose writes succeed or fail separately. */
+  get answers(): Answer[] | undefined {
+    return this.call.request.write === "body" ? (this.json<{ answers?: Answer[] }>().answers ?? []) : undefined;
+  }
+
   /** Whether a batch has refused a write because of its ID or its condition. The batch as a whole succeeds even then. */
   get refusesWrite(): boolean {
-    if (this.call.request.write !== "body") return false;
-    const { answers = [] } = this.json<{ answers?: { error?: { code?: string } }[] }>();
-    return answers.some(({ error }) => error?.code === "write_id_expired" || error?.code === "precondition");
+    return (this.answers ?? []).some(({ error }) => error?.code === "write_id_expired" || error?.code === "precondition");
   }
 
   /** Returns the error for a response that reports success, but cannot have come from a node. */
@@ -117,6 +121,8 @@ class Call implements History {
   attempts = 0;
   /** The number of attempts that may have reached a node. */
   sent: number;
+  /** Set once a retry has overtaken a first attempt. It records all later attempts. */
+  retries?: RetryLog;
   /** The access token that has replaced a rejected one. Its own rejection is final. */
   renewedToken?: string;
   writeId?: string;
@@ -144,6 +150,11 @@ class Call implements History {
   get hasOwnIds(): boolean {
     const { write, options, hasNewIds = false } = this.request;
     return write !== undefined && !options.writeId && (write === "header" || hasNewIds);
+  }
+
+  /** The value of X-Starling-Attempt for the next attempt, if it can have one. */
+  get nextNumber(): number | undefined {
+    return this.hasOwnIds && !inBrowser ? this.sent + 1 : undefined;
   }
 
   /** The first use encodes the body, which creates the write IDs of a batch. */
@@ -276,20 +287,47 @@ export class HttpTransport implements Transport {
     if (isFragilePath(call.request.path)) await this.#checkPaths(endpoint, call, signal);
     if (write === "header") call.writeId ??= this.clock.createWriteId();
     const limit = parseDuration(options.timeout ?? DEFAULT_TIMEOUT) + GRACE;
+    return this.#race(endpoint, call, { token, limit, signal });
+  }
+
+  /** Sends an attempt, and starts the remaining ones beside it if its node stays silent. */
+  async #race(endpoint: Endpoint, call: Call, exchange: Exchange): Promise<Reply> {
+    const retries = call.nextNumber === 1 ? new RetryLog() : undefined;
     let first: Promise<Reply>;
-    let isOvertaken = false;
-    const send = (signal?: AbortSignal, monitor?: Monitor) =>
-      (first = this.#sendAuthorized(endpoint, call, { token, limit, signal, monitor }));
+    let rest: Promise<Reply> | undefined;
+    /** The success of an overtaken attempt that was numbered 1. See confirm.ts. */
+    let applied: Reply | undefined;
+    let confirming: Promise<void> | undefined;
+    const send = async (signal?: AbortSignal, monitor?: Monitor) => {
+      const reply = await (first = this.#sendTracked(endpoint, call, { ...exchange, signal, monitor }));
+      if (!retries || !rest) return reply;
+      applied = reply;
+      const sendConfirmation = () => this.#sendTracked(endpoint, call, { ...exchange, token: call.token, signal });
+      await (confirming = retries.confirm(reply, sendConfirmation, rest));
+      return reply;
+    };
     const retry = (signal: AbortSignal, isHedge: boolean) => {
-      isOvertaken = true;
       const error = call.recordOvertaken(endpoint);
       if (!isHedge) this.onRetry(error);
-      return this.#makeAttempts(call, signal);
+      call.retries = retries ?? call.retries;
+      rest = this.#makeAttempts(call, signal);
+      return rest.finally(() => confirming);
     };
-    return this.#steering.race(endpoint, call, signal, send, retry).catch(async (last: unknown) => {
-      if (isOvertaken && write) await first.catch((failure: unknown) => call.settleOvertaken(failure, last));
+    const reply = await this.#steering.race(endpoint, call, exchange.signal, send, retry).catch(async (last: unknown) => {
+      if (applied) return applied;
+      if (rest && call.request.write) await first.catch((failure: unknown) => call.settleOvertaken(failure, last));
       throw last;
     });
+    if (!retries?.needsConfirmation) return applied ?? reply;
+    // The request continues as if the response had been lost.
+    const message = "the first attempt has succeeded, but a retry may still be applied";
+    throw new StarlingError("unreachable", message, { retryable: true, outcome: "unknown" });
+  }
+
+  /** Sends an attempt, and records it in `call.retries` if that is set. */
+  #sendTracked(endpoint: Endpoint, call: Call, exchange: Exchange): Promise<Reply> {
+    const attempt = this.#sendAuthorized(endpoint, call, exchange);
+    return call.retries?.track(attempt) ?? attempt;
   }
 
   /** Sends an attempt, and repeats it if the endpoint asks for the token or for a new one. It throws if the response is an error. */
@@ -505,14 +543,14 @@ function findError({ status, body, call }: Reply): StarlingError | undefined {
   return parseError(status, readErrorBody(status, new TextDecoder().decode(body)), call.request.write !== undefined);
 }
 
-function buildHeaders({ request, writeId, sent, sessionToken, hasOwnIds }: Call, token: string): Headers {
+function buildHeaders({ request, writeId, sessionToken, nextNumber }: Call, token: string): Headers {
   const headers = new Headers();
   for (const [name, value] of Object.entries({
     accept: request.stream ? "text/event-stream" : "application/json",
     authorization: token ? `Bearer ${token}` : undefined,
     "content-type": request.json === undefined ? undefined : "application/json",
     "x-starling-write-id": writeId,
-    "x-starling-attempt": hasOwnIds && !inBrowser ? String(sent + 1) : undefined,
+    "x-starling-attempt": nextNumber?.toString(),
     [SESSION]: sessionToken ?? request.session?.token,
     ...request.headers,
   })) {

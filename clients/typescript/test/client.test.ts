@@ -48,6 +48,15 @@ test("only the attempts with a generated ID are numbered", async () => {
   assert.deepEqual(sent.map((r) => r.headers.get("x-starling-write-id")), [writeId, writeId, writeId]);
 });
 
+test("a retry that a full key refuses is repeated, and keeps the doubt", async () => {
+  const replies = [failure(504, "timeout")];
+  const full = () => Response.json({ code: "not_ready", message: "", outcome: "not_applied" }, { status: 503 });
+  const { bucket } = connect(() => replies.shift() ?? full(), { attempts: 3 });
+  for (const outcome of ["unknown", "not_applied"]) {
+    await assert.rejects(bucket.put("k", "v", { context: undefined }), { code: "not_ready", outcome, attempts: 3 });
+  }
+});
+
 test("concurrent requests share one new token, and a second rejection is final", async () => {
   let calls = 0;
   let valid = "Bearer t2";
@@ -201,6 +210,18 @@ test("a batch repeats only its failed requests, and keeps their IDs and outcomes
   assert.deepEqual(results.map((r) => r.error?.outcome), [undefined, "unknown", "not_applied"]);
   assert.deepEqual(JSON.parse(sent[1].body).requests, JSON.parse(sent[0].body).requests.slice(1));
   assert.deepEqual(sent.map((r) => r.headers.get("x-starling-attempt")), ["1", "2"]);
+});
+
+test("a batch repeats the writes with refused IDs as first attempts", async () => {
+  const [done, unknown] = [{ status: 204 }, { status: 504, error: { code: "timeout", message: "" } }];
+  const expired = { status: 409, error: { code: "write_id_expired", message: "", outcome: "not_applied" } };
+  const rounds = [[done, unknown, expired], [expired], [done], [done]];
+  const { client, sent } = connect(() => Response.json({ answers: rounds.shift() }));
+  const results = await client.batch(["a", "b", "c"].map((key) => ({ op: "put", bucket: "b", key, value: "v" })));
+  assert.deepEqual(results.map((r) => r.error), [undefined, undefined, undefined]);
+  assert.deepEqual(sent.map((r) => r.headers.get("x-starling-attempt")), ["1", "1", "1", "2"]);
+  const ids = sent.flatMap((r) => JSON.parse(r.body).requests).map((write) => write.write_id);
+  assert.deepEqual(ids.map((id) => ids.indexOf(id)), [0, 1, 2, 3, 4, 1]);
 });
 
 test("a listing continues after an empty page, but not for ever", async () => {

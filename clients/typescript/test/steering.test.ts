@@ -208,7 +208,6 @@ test("the results of two concurrent attempts", async (t) => {
   const expired = () => failure(409, "write_id_expired");
   const refused = () => failure(412, "precondition");
   const cases: [name: string, op: "read" | "write", a: Handler, b: Handler, result: string][] = [
-    ["the first succeeds", "write", delay(1500), hang, "ok at 1500"],
     ["a busy key refuses the retry", "write", delay(1500), expired, "ok at 1500"],
     ["both are refused", "write", delay(1500, refused), refused, "precondition not_applied at 1500"],
     ["only the retry is refused", "write", delay(1500), refused, "ok at 1500"],
@@ -229,6 +228,65 @@ test("the results of two concurrent attempts", async (t) => {
       });
       assert.deepEqual([`${result} at ${performance.now()}`, c.takeNodes()], [expected, "ab"]);
     });
+  }
+});
+
+/**
+ * Makes the nodes handle the attempts in turn, and repeats the last handler. It describes the result or outcome, and the node of each
+ * attempt, followed by "1" for a first attempt and by "?" for one without a number.
+ */
+async function playAttempts(t: TestContext, attempts: number, script: Handler[], call: (client: Client) => Promise<unknown>) {
+  const c = startCluster(t, { attempts }, "abc");
+  await c.warmUp();
+  const handle: Handler = (request) => (isData(request) ? (script.length > 1 ? script.shift()! : script[0]) : serve)(request);
+  Object.assign(c.nodes, { a: handle, b: handle, c: handle });
+  const result = await c.run(call(c.client)).catch((error) => error.outcome);
+  const sent = c.sent.filter(isData);
+  assert.equal(new Set(sent.map(({ headers, body }) => headers.get("x-starling-write-id") + body)).size, 1);
+  const mark = (number: string | null) => (number === "1" ? "1" : number ? "" : "?");
+  const nodes = sent.map(({ node, headers }) => node + mark(headers.get("x-starling-attempt")));
+  return `${result} at ${performance.now()} after ${nodes.join(" ")}`;
+}
+
+const lose: Handler = () => new Response(null, { status: 504 });
+
+test("a first attempt succeeds only once no retry is in doubt", async (t) => {
+  const first = delay(1500, () => new Response(null, { status: 204, headers: { "x-starling-context": "first" } }));
+  const expired = () => Response.json({ code: "write_id_expired", message: "", outcome: "unknown" }, { status: 409 });
+  const full = () => Response.json({ code: "not_ready", message: "", outcome: "not_applied" }, { status: 503 });
+  const cases: [name: string, attempts: number, retries: Handler[], expected: string, writeId?: string][] = [
+    ["the retry is silent", 8, [hang, serve], "first at 1500 after a1 b a"],
+    ["no attempt is left", 2, [hang, serve], "first at 1500 after a1 b a"],
+    ["the confirmation is silent", 8, [delay(700), hang], "first at 1700 after a1 b a"],
+    ["the confirmation is refused", 8, [delay(700), expired], "first at 1700 after a1 b a"],
+    ["both are refused", 8, [delay(700, expired), expired], "first at 1700 after a1 b a"],
+    ["all retries were refused", 3, [full], "first at 1500 after a1 b c"],
+    ["the connection fails", 2, [refuse], "first at 1500 after a1 b"],
+    ["a retry was lost", 8, [lose, expired, serve], "first at 1500 after a1 b c a"],
+    ["the attempts run out", 2, [lose, full], "unknown at 1500 after a1 b a"],
+    ["the ID is the caller's", 8, [hang], "first at 1500 after a? b?", "id"],
+  ];
+  for (const [name, attempts, retries, expected, writeId] of cases) {
+    const put = async (client: Client) => (await client.bucket("b").put("k", "v", { context: undefined, writeId })).context;
+    await t.test(name, async (t) => assert.equal(await playAttempts(t, attempts, [first, ...retries], put), expected));
+  }
+});
+
+test("a batch succeeds only once no retry of its applied writes is in doubt", async (t) => {
+  const answer = (status: number, code?: string) => ({ status, error: code && { code, message: "" } });
+  const respond = (status: number, code?: string) => () => Response.json({ answers: [answer(status, code), answer(412, "precondition")] });
+  const [applied, expired, unknown] = [respond(204), respond(409, "write_id_expired"), respond(504, "timeout")];
+  const send = async (client: Client) =>
+    (await client.batch(["k", "l"].map((key) => ({ op: "put", bucket: "b", key, value: "v" })))).map(({ error }) => error?.code ?? "ok");
+  const cases: [name: string, attempts: number, retries: Handler[], expected: RegExp][] = [
+    ["the retry applies the write", 2, [applied], /^ok,precondition at 2500 after a1 b$/],
+    ["the retry refuses the write", 2, [expired], /^ok,precondition at 2500 after a1 b$/],
+    ["the write's retry is unknown", 2, [unknown, applied], /^ok,precondition at 2500 after a1 b a$/],
+    ["the confirmation is refused", 2, [unknown, expired], /^unknown at 2500 after a1 b a$/],
+    ["a later retry succeeds", 3, [unknown, unknown, applied], /^ok,precondition at .* after a1 b a .$/],
+  ];
+  for (const [name, attempts, retries, expected] of cases) {
+    await t.test(name, async (t) => assert.match(await playAttempts(t, attempts, [delay(2500, applied), ...retries], send), expected));
   }
 });
 
