@@ -79,6 +79,8 @@ type Error struct {
 	Context string `json:"-"`
 	// Requests holds the indexes, from 0, of the requests that made an atomic batch fail.
 	Requests []int `json:"requests,omitempty"`
+	// Final is true if no attempt with this write ID has been or will be applied, even one whose outcome was unknown.
+	Final bool `json:"final,omitempty"`
 }
 
 // Failure tells why one node did not count toward a quorum.

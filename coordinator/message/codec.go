@@ -2,6 +2,7 @@ package message
 
 import (
 	"encoding/binary"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/quorum"
@@ -160,6 +161,8 @@ func readWriteFlags(rd *wire.Reader, p *Put) (attempts []vclock.Attempt) {
 const (
 	noRedirect = 1 << iota
 	needsSpace
+	hasTicket
+	isOnlySender
 	firstUnknownRetryFlag
 )
 
@@ -174,7 +177,44 @@ func (t *RetryInfo) appendTo(dst []byte) []byte {
 	if t.NeedsSpace {
 		flags |= needsSpace
 	}
-	return append(append(wire.AppendBool(dst, t.MayHaveRun), flags), t.EndedBefore[:]...)
+	if t.GetTicket() != nil {
+		flags |= hasTicket
+	}
+	if t.IsOnlySender {
+		flags |= isOnlySender
+	}
+	dst = append(append(wire.AppendBool(dst, t.MayHaveRun), flags), t.EndedBefore[:]...)
+	if flags&hasTicket == 0 {
+		return dst
+	}
+	return appendTicket(dst, &t.Ticket)
+}
+
+// appendTicket encodes each sequence number as its distance from the next higher one.
+func appendTicket(dst []byte, t *kv.Ticket) []byte {
+	dst = binary.AppendUvarint(append(dst, t.ID[:]...), t.ID.Sequence()-t.EndedBefore)
+	dst = binary.AppendUvarint(dst, uint64(len(t.Open)))
+	above := t.EndedBefore
+	for _, sequence := range slices.Backward(t.Open) {
+		dst, above = binary.AppendUvarint(dst, above-sequence), sequence
+	}
+	return dst
+}
+
+func readTicket(rd *wire.Reader) (t kv.Ticket) {
+	t.ID = rd.Array16()
+	distance := rd.Uvarint()
+	rd.RejectIf(t.ID.IsZero() || distance > t.ID.Sequence())
+	t.EndedBefore = t.ID.Sequence() - distance
+	above := t.EndedBefore
+	t.Open = wire.ReadList(rd, 1, kv.MaxTickets, func() uint64 {
+		distance := rd.Uvarint()
+		rd.RejectIf(distance == 0 || distance > above)
+		above -= distance
+		return above
+	})
+	slices.Reverse(t.Open)
+	return t
 }
 
 func readRetryInfo(rd *wire.Reader) *RetryInfo {
@@ -182,8 +222,12 @@ func readRetryInfo(rd *wire.Reader) *RetryInfo {
 		return nil
 	}
 	mayHaveRun, flags := rd.Bool(), rd.Byte()
-	rd.RejectIf(flags >= firstUnknownRetryFlag)
-	return &RetryInfo{MayHaveRun: mayHaveRun, NoRedirect: flags&noRedirect != 0, NeedsSpace: flags&needsSpace != 0, EndedBefore: rd.Array16()}
+	rd.RejectIf(flags >= firstUnknownRetryFlag || flags&(hasTicket|isOnlySender) == isOnlySender)
+	t := &RetryInfo{MayHaveRun: mayHaveRun, NoRedirect: flags&noRedirect != 0, NeedsSpace: flags&needsSpace != 0, EndedBefore: rd.Array16()}
+	if flags&hasTicket != 0 {
+		t.Ticket, t.IsOnlySender = readTicket(rd), flags&isOnlySender != 0
+	}
+	return t
 }
 
 // AppendMeta appends the encoding of a value's metadata.

@@ -425,6 +425,16 @@ func TestRunCarriesFactors(t *testing.T) {
 	}
 }
 
+func TestRunCarriesTicket(t *testing.T) {
+	id := kv.NewWriteID(time.Now(), func() uint64 { return 7 })
+	ticket := kv.Ticket{ID: id, EndedBefore: id.Sequence() - 1, Open: []uint64{id.Sequence() - 900, id.Sequence() - 2}}
+	p := Procedure{Options: Options{N: 3, R: quorum.Quorum, W: quorum.Quorum}, Key: kv.Key{Bucket: "b", Name: "k"}}
+	want := RunRequest{Procedure: p, Retry: &RetryInfo{Ticket: ticket, IsOnlySender: true}, Mode: RunAtHome}
+	if got, err := DecodeRunRequest(want.Append(nil)); err != nil || !reflect.DeepEqual(got.Retry, want.Retry) {
+		t.Errorf("decoded %+v, %v", got.Retry, err)
+	}
+}
+
 // A put for a home is sent without the clock.
 func TestForwardedClock(t *testing.T) {
 	for want, retry := range map[kv.HLC]*RetryInfo{7: nil, 0: {}} {

@@ -189,7 +189,22 @@ type RetryInfo struct {
 	NeedsSpace bool // another replica has refused the request because of a full disk
 	// EndedBefore is a write id such that all of the sender's requests with earlier ids have finished.
 	EndedBefore kv.WriteID
+	// Ticket lets the home recognize all of the sender's attempts at a write or procedure. Release 0.8 refuses it.
+	Ticket kv.Ticket
+	// IsOnlySender says that all attempts so far carry Ticket: the sender has issued the write id, or has the client's first attempt.
+	IsOnlySender bool
 }
+
+// GetTicket returns the request's ticket, or nil if it has none.
+func (t *RetryInfo) GetTicket() *kv.Ticket {
+	if t == nil || t.Ticket.ID.IsZero() {
+		return nil
+	}
+	return &t.Ticket
+}
+
+// MayHaveRunUnticketed reports whether an earlier attempt may have run that only the request's write id would reveal.
+func (t *RetryInfo) MayHaveRunUnticketed() bool { return t != nil && t.MayHaveRun && !t.IsOnlySender }
 
 // ExactRequest asks a key's home, the replica that orders its writes, for a linearizable read.
 type ExactRequest struct {

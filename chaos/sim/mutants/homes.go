@@ -316,23 +316,15 @@ func homeBugs() []plantedBug {
 		{
 			name: "a retried command runs again", breaks: "a command runs once, on whichever replica it is retried",
 			pkg: coordinator, test: answers,
-			file: "coordinator/internal/write/home.go",
-			old:  "		kept, ok := r.Answered(rep.Request.AtHome.ReplyID)\n		if !ok {",
-			new:  "		kept, ok := r.Answered(rep.Request.AtHome.ReplyID)\n		if !ok || true {",
-			and: []edit{
-				{"coordinator/internal/home/procedure.go", "	case !ok:\n", "	case !ok || true:\n"},
-				// The two edits above make a retry run again, so a record would cache two replies for one
-				// request ID. Such a record fails to decode, which would end the run before a checker could
-				// catch the bug. This third edit therefore drops the duplicate reply.
-				{"kv/home.go", "		for ; len(next.Answers) > MaxAnswers;", "		next.Answers = slices.CompactFunc(next.Answers, " +
-					"func(a, b Answer) bool { return a.ID == b.ID })\n		for ; len(next.Answers) > MaxAnswers;"},
-			},
+			file: "coordinator/internal/write/homereply.go",
+			old:  "	for i := range records {",
+			new:  "	for i := range records[:0] {",
 		},
 		{
 			name: "replies without a change are not stored", breaks: "a retry gets the same reply, even if the command changed nothing",
 			pkg: coordinator, test: "TestLateAttemptKeepsItsReply",
 			file: "coordinator/internal/write/home.go",
-			old:  "	case changed < 0 && in.Fresh && in.AtHome.Replies == nil && !in.hasClientID():",
+			old:  "	case changed < 0 && !in.AtHome.MayHaveRun && in.AtHome.Replies == nil && !in.hasClientID():",
 			new:  "	case changed < 0:",
 			and:  []edit{{"coordinator/internal/home/txn.go", "t.procedures[i].isRetry", "false"}},
 		},

@@ -2,11 +2,16 @@ package home
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -21,6 +26,88 @@ type idSource struct {
 	// deposits holds the long replies that replicas have sent before committing: see longreply.go. A request
 	// may have several, one for each time that it ran, and any one of those runs may be the one that commits.
 	deposits map[kv.WriteID][][]byte
+	// tickets has an entry for each key with open tickets, under the hash of its name. Keys with the same hash share their
+	// entry, which only makes their ledgers a little longer.
+	tickets map[uint64]keyTickets
+}
+
+// keyTickets holds the sequence numbers for the next [kv.Ticket] of a key.
+type keyTickets struct {
+	open        []uint64 // sorted
+	endedBefore uint64   // above every ticket that has ended
+}
+
+// requestID identifies a write or procedure that this node sends to a home, until [idSource.endRequest].
+type requestID struct {
+	id           kv.WriteID // the client's id, or else own
+	own          kv.WriteID // the id that this node has issued for the request, or zero
+	ticket       kv.Ticket
+	keyHash      uint64
+	isOnlySender bool // see [message.RetryInfo]
+}
+
+// beginRequest identifies a request for a linearizable bucket. clientID may be zero, and isFirst says that the client has not sent it
+// before.
+func (sq *Sequencer) beginRequest(key kv.Key, clientID kv.WriteID, isFirst bool) requestID {
+	if sq.pool.OldestRelease() >= release.V09 {
+		return sq.ids.issueTicket(sq.pool.Now(), key, clientID, isFirst)
+	}
+	if !clientID.IsZero() {
+		return requestID{id: clientID}
+	}
+	id := sq.ids.issueID(sq.pool.Now())
+	return requestID{id: id, own: id}
+}
+
+// issueTicket is [idSource.issueID] for a request that gets a ticket if possible.
+//
+// A ledger is forgotten by the time in its tickets, but a late attempt is refused by the time in the client's id. So a request
+// gets no ticket if those times are far apart.
+func (s *idSource) issueTicket(now time.Time, key kv.Key, clientID kv.WriteID, isFirst bool) requestID {
+	r := requestID{keyHash: xxhash.Sum64String(key.Name)}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	r.own = s.issueLocked(now)
+	r.id = cmp.Or(clientID, r.own)
+	k, lag := s.tickets[r.keyHash], r.own.Issued().Sub(r.id.Issued())
+	if len(k.open) == kv.MaxTickets || lag < -message.WriteIDWindow/2 || lag > message.WriteIDWindow {
+		return r
+	}
+	k.endedBefore = cmp.Or(k.endedBefore, r.own.Sequence())
+	r.ticket, r.isOnlySender = kv.Ticket{ID: r.own, EndedBefore: k.endedBefore}, isFirst || clientID.IsZero()
+	if overtaken, _ := slices.BinarySearch(k.open, k.endedBefore); overtaken > 0 {
+		r.ticket.Open = slices.Clone(k.open[:overtaken])
+	}
+	if s.tickets == nil {
+		s.tickets = make(map[uint64]keyTickets)
+	}
+	k.open = append(k.open, r.own.Sequence())
+	s.tickets[r.keyHash] = k
+	return r
+}
+
+// endRequest records that this process has finished a request, and will not retry it. Homes may then drop its reply, and
+// refuse any delayed copy of it.
+func (s *idSource) endRequest(r *requestID) {
+	if r.own.IsZero() {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.endLocked(r.own)
+	if r.ticket.ID.IsZero() {
+		return
+	}
+	k := s.tickets[r.keyHash]
+	if at, ok := slices.BinarySearch(k.open, r.own.Sequence()); ok {
+		copy(k.open[1:], k.open[:at])
+		k.open, k.endedBefore = k.open[1:], max(k.endedBefore, r.own.Sequence()+1)
+	}
+	if len(k.open) == 0 {
+		delete(s.tickets, r.keyHash)
+	} else {
+		s.tickets[r.keyHash] = k
+	}
 }
 
 // idsPerMillisecond is how many ids the UUID format leaves room for in one millisecond.
@@ -30,6 +117,10 @@ const idsPerMillisecond = 1 << 12
 func (s *idSource) issueID(now time.Time) kv.WriteID {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	return s.issueLocked(now)
+}
+
+func (s *idSource) issueLocked(now time.Time) kv.WriteID {
 	s.last = max(s.last+1, uint64(max(0, now.UnixMilli()))*idsPerMillisecond)
 	id := s.buildID(s.last)
 	s.open = append(s.open, id)
@@ -49,6 +140,10 @@ func (s *idSource) buildID(n uint64) kv.WriteID {
 func (s *idSource) endID(id kv.WriteID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.endLocked(id)
+}
+
+func (s *idSource) endLocked(id kv.WriteID) {
 	if at, ok := slices.BinarySearchFunc(s.open, id, kv.WriteID.Compare); ok {
 		copy(s.open[1:], s.open[:at]) // requests end roughly in order, so few IDs precede this one
 		s.open = s.open[1:]

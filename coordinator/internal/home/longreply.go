@@ -60,7 +60,7 @@ func (sq *Sequencer) shortenReply(ctx context.Context, origin kv.NodeID, id kv.W
 
 // prepareReplies returns the replies to store with the changes of a batch. If a long reply cannot be deposited,
 // the error makes runAsHome repeat the batch without the requests from that reply's origin.
-func (t *homeTxn) prepareReplies(ctx context.Context) (stored []kv.Answer, err error) {
+func (t *homeTxn) prepareReplies(ctx context.Context) (stored []kv.Reply, err error) {
 	for i, reply := range t.txn.Replies {
 		q := t.procedures[i]
 		if q.ID.IsZero() || reply == nil {
@@ -78,7 +78,7 @@ func (t *homeTxn) prepareReplies(ctx context.Context) (stored []kv.Answer, err e
 			}
 			return nil, errDeposed
 		}
-		stored = append(stored, kv.Answer{ID: q.ID, Data: reply})
+		stored = append(stored, kv.Reply{ID: q.ID, Ticket: q.retry.GetTicket(), Data: reply})
 	}
 	return stored, nil
 }

@@ -35,10 +35,10 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	if err := sq.pool.CheckClockSync(); err != nil {
 		return nil, err
 	}
-	c := &homeCall[[]byte]{sq: sq, id: p.ID, isFirst: p.First, delay: fanout.OwnerDelay, homed: b.HasHomes}
+	c := &homeCall[[]byte]{sq: sq, requestID: requestID{id: p.ID}, isFirst: p.First, delay: fanout.OwnerDelay, homed: b.HasHomes}
 	mode := message.RunUnderLease
 	if b.HasHomes {
-		c.delay, mode = fanout.HomeDelay, message.RunAtHome
+		c.requestID, c.delay, mode = sq.beginRequest(p.Key, p.ID, p.First), fanout.HomeDelay, message.RunAtHome
 	}
 	defer c.releaseID()
 	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.RetryInfo, done func([]byte, error)) {
@@ -169,7 +169,8 @@ type queuedProcedure struct {
 
 	since   kv.WriteID // the sender has finished all its requests with IDs lower than since, and will not retry them
 	isRetry bool
-	isAlone bool // a batch with this request was refused, so it must run without others
+	retry   *message.RetryInfo // may be nil
+	isAlone bool               // a batch with this request was refused, so it must run without others
 	mode    message.RunMode
 	next    chan struct{} // closed when the reply is ready, or when it is this request's turn to run the key's queue
 	done    bool
@@ -276,7 +277,7 @@ func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req mes
 	if err := sq.checkFailover(&pl, req.Retry); err != nil {
 		return nil, err
 	}
-	q := &queuedProcedure{Procedure: req.Procedure, mode: req.Mode, origin: req.Origin, next: make(chan struct{})}
+	q := &queuedProcedure{Procedure: req.Procedure, retry: req.Retry, mode: req.Mode, origin: req.Origin, next: make(chan struct{})}
 	if req.Retry != nil {
 		q.since, q.isRetry = req.Retry.EndedBefore, req.Retry.MayHaveRun
 	}
@@ -425,11 +426,10 @@ func procedureBodies(all []*queuedProcedure) [][]byte {
 // findStoredReply reports whether q must be skipped because an earlier attempt may have run. If so, it sets
 // q.reply to that attempt's stored reply, or sets q.err if the reply may no longer be stored.
 func (hr *homeRequest) findStoredReply(q *queuedProcedure, own kv.Record) bool {
-	kept, ok := own.Answered(q.ID)
+	kept, ok, err := write.FindReply(hr.sq.pool, q.ID, q.retry, own)
 	switch {
 	case !ok:
-		late := write.Request{Put: message.Put{WriteID: q.ID}, Fresh: !q.isRetry, ClockOffset: hr.sq.pool.Clock.Ahead()}
-		q.err = late.CheckID(own, hr.sq.pool.Clock.Time())
+		q.err = err
 		return q.err != nil
 	case len(kept) == 0:
 		q.err = errReplyLost

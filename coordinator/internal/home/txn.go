@@ -250,7 +250,7 @@ func (t *homeTxn) storeAtHome(ctx context.Context, p message.Put, changes []writ
 	}
 	for _, q := range t.procedures {
 		in.AtHome.BatchSince = append(in.AtHome.BatchSince, q.since)
-		if q.isRetry && q.ID.Compare(in.AtHome.RetryID) > 0 {
+		if q.retry.MayHaveRunUnticketed() && q.ID.Compare(in.AtHome.RetryID) > 0 {
 			in.AtHome.RetryID = q.ID
 		}
 	}

@@ -133,20 +133,23 @@ func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication)
 // recordRefusal returns err, the reason why a write was refused, once a quorum confirms that this node is
 // still the leader. If a delayed duplicate of the write may still arrive, it also stores the refusal.
 // Otherwise the duplicate could succeed later, after the client was told that the write had failed.
+// The error then says that it holds for all attempts.
 func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
 	in.AtHome.ReplyID, in.WriteID = cmp.Or(in.AtHome.ReplyID, in.WriteID), kv.WriteID{} // a conditional put has only a write id
-	again := !in.Fresh && !in.AtHome.ReplyID.IsZero() && in.AtHome.Replies == nil
+	again := in.AtHome.MayHaveRun && !in.AtHome.ReplyID.IsZero() && in.AtHome.Replies == nil
 	if !hr.exclusive || !again || !isKV || write.EncodeRefusal(e) == nil {
 		return hr.confirmUnchanged(ctx, err)
 	}
 	in.Ops, in.Precondition = []message.Op{{Verb: message.VerbResend}}, message.PreconditionNone
 	in.AtHome.Emptiness, in.RenewsKey = write.KeepsData, false
-	in.AtHome.Replies = []kv.Answer{{ID: in.AtHome.ReplyID, Data: write.EncodeRefusal(e)}}
+	in.AtHome.Replies = []kv.Reply{{ID: in.AtHome.ReplyID, Ticket: in.AtHome.Ticket, Data: write.EncodeRefusal(e)}}
 	if _, failed := hr.applyWrite(ctx, in); failed != nil {
 		return failed
 	}
-	return err
+	final := *e
+	final.Final = true
+	return &final
 }
 
 // awaitLocalCommit waits until this node's store has committed a write, because the next request reads from

@@ -56,8 +56,9 @@ func (sq *Sequencer) NewWriteBatch() *WriteBatch {
 
 // Write is a write on its way to its key's home, the replica that orders the key's writes.
 type Write struct {
-	batch    *WriteBatch
-	clientID kv.WriteID // zero if this node has issued the ID
+	requestID
+
+	batch *WriteBatch
 
 	// These fields describe the first attempt.
 	request message.ForwardRequest
@@ -77,10 +78,9 @@ type Write struct {
 // [Write.Finish].
 func (b *WriteBatch) Begin(ctx context.Context, p *message.Put) (w *Write, isSent bool) {
 	sq := b.sq
-	w = &Write{batch: b, clientID: p.WriteID}
-	if w.request.Put = *p; w.clientID.IsZero() {
-		w.request.Put.WriteID = sq.ids.issueID(sq.pool.Now())
-	}
+	w = &Write{batch: b, requestID: sq.beginRequest(p.Key, p.WriteID, p.FirstAttempt)}
+	w.request.Put = *p
+	w.request.Put.WriteID = w.id
 	pl, err := p.BuildPlan(sq.pool.Cluster.View(), p.Key)
 	if err != nil || ctx.Err() != nil {
 		return w, false
@@ -93,7 +93,8 @@ func (b *WriteBatch) Begin(ctx context.Context, p *message.Put) (w *Write, isSen
 		return w, false
 	}
 	w.retry = message.RetryInfo{
-		MayHaveRun: !w.clientID.IsZero() && !p.FirstAttempt, NoRedirect: sq.pool.AvoidsAnyOwner(w.plan), EndedBefore: sq.ids.oldestOpen(),
+		MayHaveRun: !w.isIssued() && !p.FirstAttempt, NoRedirect: sq.pool.AvoidsAnyOwner(w.plan), EndedBefore: sq.ids.oldestOpen(),
+		Ticket: w.ticket, IsOnlySender: w.isOnlySender,
 	}
 	sq.addressRequest(&w.request, &w.plan, &w.retry)
 	b.open.Add(1)
@@ -183,9 +184,7 @@ func (w *Write) Peek() *message.PutResult {
 
 // Finish waits until the key's home has replied, or no replica is left to fail over to.
 func (w *Write) Finish(ctx context.Context) (message.PutResult, error) {
-	if w.clientID.IsZero() {
-		defer w.batch.sq.ids.endID(w.request.Put.WriteID)
-	}
+	defer w.batch.sq.ids.endRequest(&w.requestID)
 	if result := w.Peek(); result != nil {
 		return *result, nil
 	}
@@ -194,7 +193,9 @@ func (w *Write) Finish(ctx context.Context) (message.PutResult, error) {
 
 func (w *Write) runCall(ctx context.Context) (done message.PutResult, err error) {
 	sq, put, call, need := w.batch.sq, w.request.Put, w.newCall(), 0
-	put.WriteID = w.clientID
+	if w.isIssued() {
+		put.WriteID = kv.WriteID{}
+	}
 	err = sq.pool.RunWithPlan(ctx, put.Key, put.Options, func(pl quorum.Plan) error {
 		if call.started {
 			pl = w.plan
@@ -213,7 +214,7 @@ func (w *Write) runCall(ctx context.Context) (done message.PutResult, err error)
 func (w *Write) newCall() *homeCall[message.PutResult] {
 	sq, put := w.batch.sq, &w.request.Put
 	call := &homeCall[message.PutResult]{
-		sq: sq, id: put.WriteID, issued: w.clientID.IsZero(), isFirst: put.FirstAttempt, delay: fanout.HomeDelay, homed: true,
+		sq: sq, requestID: w.requestID, isFirst: put.FirstAttempt, delay: fanout.HomeDelay, homed: true,
 	}
 	call.send = func(
 		ctx context.Context, pl quorum.Plan, to kv.NodeID, _ kv.WriteID, retry message.RetryInfo, done func(message.PutResult, error),

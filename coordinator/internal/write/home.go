@@ -1,12 +1,12 @@
 package write
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/base/wire"
@@ -87,7 +87,9 @@ type HomeFields struct {
 	Home            Home
 	ReplyID         kv.WriteID    // id under which the reply is stored for retries
 	RetryID         kv.WriteID    // the highest id among the step's requests that are retries, or zero
-	Replies         []kv.Answer   // if set, the replies to store for retries: script results, or one from [EncodeRefusal]
+	Ticket          *kv.Ticket    // nil if the request has none, or is a batch of procedures
+	MayHaveRun      bool          // there may be another attempt; [Request.Fresh] disregards those that have Ticket
+	Replies         []kv.Reply    // if set, the replies to store for retries: script results, or one from [EncodeRefusal]
 	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
 	Emptiness       Emptiness     // whether the write removes the last items of a key that has an expiry
 	ReceiptsChecked bool          // the replicas were searched for an earlier attempt at this increment, and none was found
@@ -98,11 +100,20 @@ type HomeFields struct {
 	BatchSince   []kv.WriteID // for each script in a batch, the ID below which its sender has finished all requests
 
 	round Round // set only by [Writer.AssignRound]
+	// expiredBefore is the [kv.WriteID.Sequence] below which all nodes refuse an id as too old. The senders of requests below
+	// timedOutBefore have normally given up.
+	expiredBefore, timedOutBefore uint64
 }
 
 // clientID returns the id that all attempts at the request share. A home keeps a mutation's id with the stored reply,
-// and not with the values.
-func (in *Request) clientID() kv.WriteID { return cmp.Or(in.WriteID, in.AtHome.ReplyID) }
+// and not with the values. The result is zero if the id is that of the request's ticket, which a ledger recognizes.
+func (in *Request) clientID() kv.WriteID {
+	id := cmp.Or(in.WriteID, in.AtHome.ReplyID)
+	if t := in.AtHome.Ticket; t != nil && t.ID == id {
+		return kv.WriteID{}
+	}
+	return id
+}
 
 // kindsForReply returns the kinds of data (value, set, hash, and so on) that the key held before the write,
 // if checking a precondition has determined them.
@@ -141,15 +152,25 @@ const refusedBefore = "the condition did not hold for an earlier attempt of this
 // hasEnded reports whether a stored reply can be discarded. Records keep the replies to recent requests, so
 // that a retry gets the same reply.
 //
-// A reply is discarded once the requesting node reports that it will not retry. A killed node never reports
-// that. So a large reply is also discarded if its node has been silent for twice in.Timeout, because it would
+// A reply is discarded once the requesting node reports that it will not retry, or once its id has expired. A killed node never
+// reports that. So a large reply or ledger is also discarded if its node has been silent for twice in.Timeout, because it would
 // enlarge every later write of the record.
 func (in *Request) hasEnded(a kv.Answer) bool {
 	isBefore := func(since kv.WriteID) bool { return isEarlierID(a.ID, since) }
-	if isBefore(in.AtHome.Since) || slices.ContainsFunc(in.AtHome.BatchSince, isBefore) {
+	if a.ID.Sequence() < in.AtHome.expiredBefore || isBefore(in.AtHome.Since) || slices.ContainsFunc(in.AtHome.BatchSince, isBefore) {
 		return true
 	}
-	return in.AtHome.BatchSince != nil && len(a.Data) > largeReply && in.AtHome.Home.SilentFor(a.ID) > 2*in.Timeout
+	if in.AtHome.BatchSince == nil || len(a.Data) <= largeReply || (a.IsLedger() && a.ID.Sequence() >= in.AtHome.timedOutBefore) {
+		return false
+	}
+	return in.AtHome.Home.SilentFor(a.SenderID()) > 2*in.Timeout
+}
+
+// setTime sets the limits by which [Request.hasEnded] judges the age of a reply.
+func (h *HomeFields) setTime(pool *fanout.Pool) {
+	now := pool.Clock.Day()
+	sequenceAt := func(t time.Time) uint64 { return kv.NewWriteID(t, func() uint64 { return 0 }).Sequence() }
+	h.expiredBefore, h.timedOutBefore = sequenceAt(now.Add(-message.WriteIDMemory)), sequenceAt(now.Add(-2*pool.Defaults.Timeout))
 }
 
 // isEarlierID reports whether both write ids are from the same process, and the first is earlier than the
@@ -163,9 +184,9 @@ const largeReply = 128
 
 // StampVersion returns next with a new version number from the key's leader, so that it supersedes old. It
 // also saves the given replies in the record, where retries of their requests will find them.
-func (in *Request) StampVersion(next, old kv.Record, replies ...kv.Answer) kv.Record {
+func (in *Request) StampVersion(next, old kv.Record, replies ...kv.Reply) kv.Record {
 	next.NMax = max(next.NMax, uint8(in.MaxN))
-	next = next.By(in.AtHome.Home.Epoch(), in.AtHome.Home.NextStep(), old, in.hasEnded, replies...)
+	next = next.By(in.AtHome.Home.Epoch(), in.AtHome.Home.NextStep(), old, in.hasEnded, old.BuildAnswers(replies)...)
 	if keepsID := len(replies) > 0 || len(in.Ops) == 0; keepsID && !in.AtHome.RetryID.IsZero() {
 		if in.isEarlyRetry {
 			return next.WithEarlyRetry(in.AtHome.RetryID)
@@ -243,35 +264,27 @@ func (rep *Replication) checkClearID(own kv.Record) error {
 // first attempt may not have reached a quorum. So repeatReply writes the record that holds the reply again,
 // and a quorum has the first attempt by the time the retry succeeds.
 func (rep *Replication) repeatReply(at message.SlotState, base []kv.Record) (again bool, err error) {
-	for found, r := range base {
-		kept, ok := r.Answered(rep.Request.AtHome.ReplyID)
-		if !ok {
-			continue
-		}
-		if code, refused := bytes.CutPrefix(kept, []byte(refusalReply)); refused {
-			return true, &kv.Error{Code: cmp.Or(kv.Code(code), kv.CodePrecondition), Outcome: kv.NotApplied, Message: refusedBefore}
-		}
-		next := make([]mutatedRecord, len(base))
-		for i := range base {
-			next[i].record = base[i]
-		}
-		next[found] = mutatedRecord{record: rep.Request.StampVersion(r, r), repeated: true}
-		rep.Request.Drains = true // only the version changes
-		rep.Assignment = Assignment{reap: at.Reap, record: next[0].record}
-		if rep.Changes, err = rep.listChanges(at.Records, base, next); err == nil {
-			rep.ops, rep.expiry, err = decodeReply(kept)
-		}
-		if err == nil && len(rep.ops) > 0 && rep.Request.createsValue() {
-			rep.findCreatedValue()
-		}
+	kept, found, err := rep.Request.findReply(rep.wr.pool, rep.Request.AtHome.ReplyID, base...)
+	if found < 0 {
+		return false, err
+	}
+	if err := decodeRefusal(kept); err != nil {
 		return true, err
 	}
-	for _, r := range base {
-		if err := rep.Request.CheckID(r, rep.wr.pool.Clock.Time()); err != nil {
-			return false, err
-		}
+	next := make([]mutatedRecord, len(base))
+	for i := range base {
+		next[i].record = base[i]
 	}
-	return false, nil
+	next[found] = mutatedRecord{record: rep.Request.StampVersion(base[found], base[found]), repeated: true}
+	rep.Request.Drains = true // only the version changes
+	rep.Assignment = Assignment{reap: at.Reap, record: next[0].record}
+	if rep.Changes, err = rep.listChanges(at.Records, base, next); err == nil {
+		rep.ops, rep.expiry, err = decodeReply(kept)
+	}
+	if err == nil && len(rep.ops) > 0 && rep.Request.createsValue() {
+		rep.findCreatedValue()
+	}
+	return true, err
 }
 
 // noteCreatedValue adds the new value's ETag to the results of a set-if-absent write, which are stored for
@@ -309,7 +322,7 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 	switch {
 	case changed < 0 && !in.AtHome.Home.TryLock():
 		return ErrNeedsLock
-	case changed < 0 && in.Fresh && in.AtHome.Replies == nil && !in.hasClientID():
+	case changed < 0 && !in.AtHome.MayHaveRun && in.AtHome.Replies == nil && !in.hasClientID():
 		return nil
 	// Store the reply in the key's main record, next[0], in two cases: if no record has changed, or if the
 	// caller has supplied the replies, as it does for scripts. Retries look for their replies there.
@@ -324,7 +337,7 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 			continue
 		}
 		next[i].repeated = true
-		var replies []kv.Answer
+		var replies []kv.Reply
 		if i == changed {
 			replies = in.repliesToKeep(done, m.expiryForReply(next[0].record))
 		}
@@ -349,11 +362,12 @@ func firstChange(base []kv.Record, next []mutatedRecord) int {
 
 // repliesToKeep returns the replies to store with the changes, so that a retry gets the same reply and is not
 // applied again.
-func (in *Request) repliesToKeep(done []message.OpDone, expiry int64) []kv.Answer {
+func (in *Request) repliesToKeep(done []message.OpDone, expiry int64) []kv.Reply {
 	if in.AtHome.Replies != nil || in.AtHome.ReplyID.IsZero() {
 		return in.AtHome.Replies
 	}
-	return []kv.Answer{{ID: in.AtHome.ReplyID, Data: message.AppendOpResults(nil, message.PutResult{Ops: done, Expiry: expiry})}}
+	data := message.AppendOpResults(nil, message.PutResult{Ops: done, Expiry: expiry})
+	return []kv.Reply{{ID: in.AtHome.ReplyID, Ticket: in.AtHome.Ticket, Data: data}}
 }
 
 func decodeReply(kept []byte) ([]message.OpDone, int64, error) {

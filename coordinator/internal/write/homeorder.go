@@ -56,7 +56,8 @@ type homeStep struct{ atHome }
 // NewStep returns the request with which this node executes a client's write as the key's home. r.Retry must be set.
 func NewStep(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry, home Home) Request {
 	in := NewRequest(r, pl, b)
-	in.order, in.AtHome = homeStep{}, HomeFields{Home: home, Since: r.Retry.EndedBefore}
+	in.order, in.AtHome = homeStep{}, HomeFields{Home: home, Since: r.Retry.EndedBefore, Ticket: r.Retry.GetTicket(), MayHaveRun: !in.Fresh}
+	in.Fresh = in.Fresh || r.Retry.IsOnlySender
 	in.ReadAll, in.Searched = true, true // no replica has a committed write that the home lacks
 	if !in.Fresh {
 		in.AtHome.RetryID = in.WriteID
@@ -117,6 +118,7 @@ func (rep *Replication) checkDirect(log kv.Record) error {
 // MakeStep applies a request from [NewStep] to the given records, and sets rep.Assignment.
 func (rep *Replication) MakeStep(at message.SlotState) error {
 	rep.Request.ClockOffset = rep.wr.pool.Clock.Ahead()
+	rep.Request.AtHome.setTime(rep.wr.pool)
 	rep.Request.isEarlyRetry = !rep.Request.Fresh && rep.wr.isEarly(rep.Request.AtHome.RetryID)
 	if err := rep.findRemainderAtHome(at.Records[0]); err != nil {
 		return err
@@ -133,12 +135,12 @@ func (rep *Replication) makeWriteAtHome(at message.SlotState) error {
 	if err := cmp.Or(in.checkInSync(at), in.AtHome.Home.CheckCaughtUp(at.Records[0])); err != nil {
 		return err
 	}
-	made, err := assignWrite(in, at, rep.wr.newActor, rep.wr.pool.Clock.Time())
+	made, err := rep.assignOnce(at)
 	if err != nil {
 		return err
 	}
 	in.Drains = in.Drains || made.repeated // only the version changes
-	made.record = in.StampVersion(made.record, at.Records[0])
+	made.record = in.StampVersion(made.record, at.Records[0], in.encodeDot(made.dot)...)
 	return rep.setWrite(at, &made)
 }
 
@@ -245,6 +247,7 @@ func (wr *Writer) AssignRound(ctx context.Context, pl quorum.Plan, home Home, ro
 		Put:  message.Put{Options: o, Key: round.RecordKeys()[0], Ops: []message.Op{{Verb: message.VerbResend}}},
 		MaxN: max(pl.N, pl.MaxN), Fresh: true, order: homeRound{}, AtHome: HomeFields{Home: home, round: round},
 	}
+	in.AtHome.setTime(wr.pool)
 	return in.order.submit(wr.newReplication(ctx, &in, nil), pl)
 }
 

@@ -67,7 +67,7 @@ func (rep *Replication) Enqueue(pl quorum.Plan, size int) error {
 		Epoch: in.order.epoch(rep), Slots: rep.Slots, Fence: pl.View.Digest(), Durability: in.Durability, Size: size,
 		Decide: rep.decideChanges, Done: rep.commit.end,
 		// A full store must let a retry look for its earlier attempt. If there is none, checkSpace refuses it.
-		Removes: !in.NeedsSpace() || !in.Fresh,
+		Removes: !in.NeedsSpace() || !in.Fresh || in.AtHome.MayHaveRun,
 	}
 	if rep.timing.recorder.IsTracing() {
 		return rep.assignTraced(req)
