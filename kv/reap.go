@@ -30,6 +30,8 @@ type Reaping struct {
 	// Fold shortens the version vector. It removes the actors that wrote none of the remaining siblings, and
 	// none of the writes that the record remembers for detecting retries.
 	Fold bool
+	// OnlyForgets makes the round apply Forget and nothing else. Release 0.8 does not know it.
+	OnlyForgets bool
 }
 
 // Reaped returns r after the garbage collection described by p. Replicas with equal records get equal
@@ -38,6 +40,9 @@ type Reaping struct {
 // If p removes one of this replica's own actors from the version vector, Reaped also clears r.Mine. The replica's
 // next write then takes a new actor. With the old actor, it would count from 1 again and reuse dots.
 func (r Record) Reaped(p Reaping) Record {
+	if p.OnlyForgets {
+		return r.withoutRepliesBefore(p.Forget)
+	}
 	out := r
 	out.Set = r.Without(func(v Version) bool { return slices.Contains(p.Drop, v.Dot) })
 	out = out.noteRemoved(r.Live).foldTotals(p.Totals).dropRetries().forgetIDsBefore(p.Forget)

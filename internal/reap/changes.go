@@ -5,13 +5,15 @@ import (
 	"math"
 	"time"
 
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
 // NoteCommit schedules the scans that will find the garbage of a changed record. It must be called for every change of a local
 // record, once [Local] shows the change. It reads no other record, and retains no argument.
 func (r *Reaper) NoteCommit(partition uint16, key kv.Key, old, next *kv.Record) {
-	if key.Kind == 0 && r.isPermanent(next) {
+	hasReplies := key.Kind == 0 && next.MayHaveDataInReplies()
+	if key.Kind == 0 && !hasReplies && r.isPermanent(next) {
 		return
 	}
 	s := r.schedules.get(partition)
@@ -19,6 +21,9 @@ func (r *Reaper) NoteCommit(partition uint16, key kv.Key, old, next *kv.Record) 
 		return
 	}
 	at := positionOf(key)
+	if hasReplies {
+		s.markDue(at, next.LastAnswered().Add(r.IDMemory))
+	}
 	switch {
 	case next.Absent():
 		if key.Kind != 0 { // the key's own record or a counter may have waited for this item
@@ -47,7 +52,7 @@ func (r *Reaper) estimateDue(key kv.Key, record *kv.Record) time.Time {
 	}
 	now := r.Now()
 	due := r.nextDue(r.newSubject(key, *record), now)
-	if len(record.Live) == 0 || r.mayTrim(record) {
+	if len(record.Live) == 0 || len(record.Pending()) > 0 || r.mayTrim(record) {
 		return earlierOf(due, now.Add(r.getRescanDelay()))
 	}
 	return due
@@ -62,14 +67,14 @@ func (r *Reaper) newSubject(key kv.Key, record kv.Record) subject {
 	properties, _ := r.Buckets().Get(key.Bucket)
 	return subject{
 		key: key, record: record, reapAfter: properties.ReapAfter, lastWriteWins: r.LastWriteWins != nil && r.LastWriteWins(key.Bucket),
-		isLinked: properties.IsLinked(),
+		isLinked: properties.IsLinked(), hasOldMember: r.OldestRelease != nil && r.OldestRelease() < release.V09,
 	}
 }
 
 // isPermanent reports whether a record is one value without an expiry and with a short clock, as most are.
 func (u Rules) isPermanent(r *kv.Record) bool {
 	return len(r.Live) == 1 && r.Live[0].Value.Kind == kv.KindValue && r.Live[0].Value.Expires == 0 && r.Notes == nil &&
-		r.ClockSize() < u.FoldEntries && !u.mayTrim(r)
+		r.ClockSize() < u.FoldEntries && !u.mayTrim(r) && len(r.Pending()) == 0
 }
 
 // mayTrim reports whether a record's clock is long enough for [Rules.evaluateBusy] to trim it, or is being trimmed.

@@ -23,6 +23,8 @@ const (
 	plainVersion = 2
 	itemsVersion = 3
 	trimsVersion = 4 // adds Item.Trims
+	// forgetsVersion adds Item.OnlyForgets. Release 0.8 refuses it.
+	forgetsVersion = 5
 )
 
 const (
@@ -63,7 +65,7 @@ func (it Item) isPlain() bool {
 // wait until the elements of the key's collections are gone. Otherwise deleted or expired elements would
 // become visible again.
 func (it Item) removesKeyState() bool {
-	return it.Key.Kind == 0 && len(it.Trims) == 0 && (len(it.Drop) > 0 || !it.Fold && len(it.Totals) == 0)
+	return it.Key.Kind == 0 && len(it.Trims) == 0 && !it.OnlyForgets && (len(it.Drop) > 0 || !it.Fold && len(it.Totals) == 0)
 }
 
 // withoutTotals returns a copy of the Item with the given actors removed from Totals. A counter keeps one
@@ -165,11 +167,17 @@ func (r Request) Append(dst []byte) []byte {
 		if version >= trimsVersion {
 			dst = wire.AppendList(dst, it.Trims, appendTrim)
 		}
+		if version >= forgetsVersion {
+			dst = wire.AppendBool(dst, it.OnlyForgets)
+		}
 	}
 	return dst
 }
 
 func (r Request) version() byte {
+	if slices.ContainsFunc(r.Items, func(it Item) bool { return it.OnlyForgets }) {
+		return forgetsVersion
+	}
 	if slices.ContainsFunc(r.Items, func(it Item) bool { return len(it.Trims) > 0 }) {
 		return trimsVersion
 	}
@@ -274,6 +282,9 @@ func readItem(rd *wire.Reader, version byte) Item {
 	if version >= trimsVersion {
 		it.Trims = readTrims(rd)
 	}
+	if version >= forgetsVersion {
+		it.OnlyForgets = rd.Bool()
+	}
 	return it
 }
 
@@ -314,7 +325,7 @@ const maxMillis = 1 << 48
 
 func readVersion(rd *wire.Reader) byte {
 	v := rd.Byte()
-	if rd.Err() == nil && (v < plainVersion || v > trimsVersion) {
+	if rd.Err() == nil && (v < plainVersion || v > forgetsVersion) {
 		rd.Fail(fmt.Errorf("unknown message version %d", v))
 	}
 	return v

@@ -36,6 +36,10 @@ type pass struct {
 	// failedWitnesses holds the members that are sent no further numbers, because each attempt could take a whole timeout.
 	failedWitnesses []kv.NodeID
 
+	// unfinished lists the span's log records with pending writes. hasNoHome says that a home has failed to finish one.
+	unfinished []kv.Key
+	hasNoHome  bool
+
 	linksDigest uint64 // digest of the links when the scan began
 	holds       []hold // the positions for which the span's garbage waits
 
@@ -118,6 +122,7 @@ func (p *pass) scanRecords(ctx context.Context) {
 		}
 		seen := p.scanSpan(i, b)
 		i = p.schedule.leaveSpan(i)
+		p.finishWrites(ctx)
 		for len(p.pending) >= MaxItems {
 			p.runBatch(ctx, []*pass{p})
 		}
@@ -127,6 +132,15 @@ func (p *pass) scanRecords(ctx context.Context) {
 	}
 	p.pending, p.err = nil, ctx.Err()
 	p.schedules.drop(p.partition) // it no longer covers the queued records
+}
+
+// finishWrites has the pending writes applied that the scan has found. If their home has died and the group is idle, they would
+// otherwise stay forever, along with the data that they delete. After one failure, the rest wait for the next pass.
+func (p *pass) finishWrites(ctx context.Context) {
+	for _, log := range p.unfinished {
+		p.hasNoHome = p.hasNoHome || p.FinishWrites(ctx, log) != nil
+	}
+	p.unfinished = nil
 }
 
 // These errors stop the scan of a span.
@@ -183,6 +197,9 @@ func (p *pass) examineRecord(at position, r kv.Record, digest uint64) {
 	} else {
 		p.schedule.noteExpiry(at.leaf, &r)
 	}
+	if len(r.Pending()) > 0 && p.FinishWrites != nil {
+		p.unfinished, p.nextDue = append(p.unfinished, key), earlierOf(p.nextDue, p.Now().Add(p.getRescanDelay()))
+	}
 	s := p.newSubject(key, r)
 	if key.Kind != 0 && key.Kind != kv.ItemReceipt {
 		var err error
@@ -193,6 +210,9 @@ func (p *pass) examineRecord(at position, r kv.Record, digest uint64) {
 	}
 	it, ok := p.evaluateBusy(s, p.Now())
 	p.countYoungReceipt(key, ok)
+	if erasure, hasData := p.planErasure(s); hasData && !it.OnlyForgets { // it is too early, or an upgrade must finish first
+		p.nextDue = earlierOf(p.nextDue, erasure.Due)
+	}
 	if !ok {
 		p.nextDue = earlierOf(p.nextDue, p.Rules.nextDue(s, p.Now()))
 		return

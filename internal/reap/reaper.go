@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/internal/reap/pledge"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -64,6 +65,10 @@ type Config struct {
 	Links Links
 	// Pledges returns the pledges on which rounds may rely. If it is nil, every round asks all members.
 	Pledges func() pledge.Table
+	// OldestRelease returns the oldest release in the cluster, and must not block. If it is nil, all members run this one.
+	OldestRelease func() release.Number
+	// FinishWrites makes the home of a log record apply that record's pending writes. It may be nil.
+	FinishWrites func(ctx context.Context, log kv.Key) error
 	// RoundTrip returns the network's round-trip time to a member. If it is nil, all members are nearby.
 	RoundTrip func(kv.NodeID) time.Duration
 	// Random returns random bits. They jitter Interval, and randomize the sequence number that identifies

@@ -57,6 +57,7 @@ type subject struct {
 	own           kv.Record // the record of the parent key, if record is a collection item
 	lastWriteWins bool      // the bucket uses last write wins
 	isLinked      bool      // the bucket is linked to another cluster
+	hasOldMember  bool      // a member runs release 0.8
 
 	reapAfter time.Duration // the bucket's replacement for [Rules.After], or 0
 }
@@ -70,6 +71,9 @@ func (u Rules) evaluate(s subject, now time.Time) (it Item, ok bool) {
 	}
 	if s.key.Kind == kv.ItemReceipt {
 		return u.evaluateReceipt(it, s.record, now)
+	}
+	if erasure, ok := u.planErasure(s); ok && !erasure.Due.After(now) && !s.hasOldMember {
+		return erasure, true
 	}
 	l := u.lifetimeOf(s, now)
 	p, at, due, removable := l.planRemoval()
@@ -298,16 +302,34 @@ func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 			p.Cut = max(l.cutoff, l.LatestStamp()+1)
 		}
 	}
-	newest := l.IDFloor
-	if len(l.IDs) > 0 {
-		newest = l.IDs[len(l.IDs)-1].ID
+	var refused time.Time
+	p.Forget, refused = l.planForget(&l.Record)
+	return p, laterOf(at, refused), laterOf(due, refused), true
+}
+
+// planForget returns a time after that in all of r's write IDs, and the time from which every node rejects those IDs. Both are zero
+// if r has no IDs.
+func (u Rules) planForget(r *kv.Record) (forget, refused time.Time) {
+	newest := r.IDFloor
+	if len(r.IDs) > 0 {
+		newest = r.IDs[len(r.IDs)-1].ID
 	}
-	if last := laterOf(newest.Issued(), l.LastAnswered()); !newest.IsZero() || !l.LastAnswered().IsZero() {
-		refused := last.Add(l.IDMemory)
-		p.Forget = last.Add(time.Millisecond)
-		at, due = laterOf(at, refused), laterOf(due, refused)
+	if newest.IsZero() && r.LastAnswered().IsZero() {
+		return forget, refused
 	}
-	return p, at, due, true
+	last := laterOf(newest.Issued(), r.LastAnswered())
+	return last.Add(time.Millisecond), last.Add(u.IDMemory)
+}
+
+// planErasure returns the item that removes a record's stored replies, if they may hold deleted data. Only procedures have such
+// replies, and store them in a key's own record. That record may stay forever, because of its value or its items.
+func (u Rules) planErasure(s subject) (it Item, ok bool) {
+	if s.key.Kind != 0 || !s.record.HasDataInReplies() {
+		return it, false
+	}
+	it.Key, it.OnlyForgets = s.key, true
+	it.Forget, it.Due = u.planForget(&s.record)
+	return it, true
 }
 
 // mayCut reports whether a round may make the key's expiry final. In a linked bucket, that would hide a value that another

@@ -35,7 +35,7 @@ func (u Rules) evaluateBusy(s subject, now time.Time) (Item, bool) {
 	if s.isLinked { // a trim needs the agreement of every copy, including those in other clusters
 		return whole, ok
 	}
-	if len(whole.Drop) > 0 || s.record.ClockSize() <= int(s.record.NMax) || s.key.Kind == kv.ItemReceipt {
+	if len(whole.Drop) > 0 || whole.OnlyForgets || s.record.ClockSize() <= int(s.record.NMax) || s.key.Kind == kv.ItemReceipt {
 		return whole, ok
 	}
 	if idle := now.Sub(s.record.LatestStamp().Time()); idle >= u.FoldQuiet && (!whole.IsCounter || idle >= 2*u.IDMemory) {

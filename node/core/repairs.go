@@ -123,6 +123,7 @@ func (c *Core) initRepairs() {
 		Rules: o.Reap, Self: c.id, Local: adapter, Peers: peers, Pledges: adapter.Pledges, Links: adapter,
 		View: adapter.View, Starts: adapter.StartsDigest, LastWriteWins: adapter.isLastWriteWins, Now: c.world.Clock.Passed,
 		Random: forkRandom(c.world.Random), Log: log.Named("reap"), Interval: o.ReapEvery, RoundTrip: c.RoundTrip, Buckets: c.Buckets,
+		OldestRelease: c.OldestRelease, FinishWrites: adapter.finishWrites,
 	})
 	c.commitReaper.Store(r.reaper)
 	r.cleaner = cleanup.New(cleanup.Config{

@@ -61,7 +61,7 @@ func bugs() []plantedBug {
 		logProofBugs(), copyBugs(),
 		matchBugs(), batchBugs(), transitionBugs(), lostVoteBugs(), overwriteBugs(), largeValueBugs(), availabilityBugs(), markerBugs(),
 		cycleBugs(), hidingBugs(), loneWriteBugs(), decisionBugs(), hedgingBugs(),
-		earlyIDBugs(),
+		earlyIDBugs(), ledgerBugs(), erasureBugs(),
 		spaceBugs(), quotaBugs(), linkSetupBugs(),
 		slotBugs(), slowReplicaBugs(),
 		trackingBugs(),
