@@ -261,7 +261,7 @@ type batchResultJSON struct {
 func (a *batchResultJSON) toResult(r *BatchRequest, inDoubt bool) BatchResult {
 	out := BatchResult{Object: a.toObject(), Status: a.Status, SiblingCount: a.SiblingCount}
 	if e := a.Error; e != nil {
-		if e.Context = a.Context; inDoubt && r.Op != BatchGet {
+		if e.Context = a.Context; inDoubt && r.Op != BatchGet && !e.Final {
 			e.Outcome = kv.Unknown
 		}
 		out.Err = &Error{Op: string(r.Op), Key: r.Key, Attempts: 1, Outcome: e.Outcome, WriteID: r.WriteID, Err: e}

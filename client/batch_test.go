@@ -132,9 +132,12 @@ func TestBatchSurvivesLostResponse(t *testing.T) {
 	b.Client.Close()
 	b.Client, _ = client.New([]string{proxy.URL}, client.Config{})
 	b.expect(true, "204 204", newPut("a", "1", "", "*"), newPut("b", "1", "", "*"))
-	results := b.expect(false, "204 412", newPut("c", "1", "", "*"), newPut("b", "1", "", "*"))
-	if client.OutcomeOf(results[1].Err) != kv.Unknown {
-		t.Errorf("a failure after a lost response: %v", results[1].Err)
+	leaderless := newPut("b", "1", "", "*")
+	leaderless.Key.Bucket = "other"
+	b.expect(false, "204", leaderless)
+	results := b.expect(false, "204 412 412", newPut("c", "1", "", "*"), newPut("b", "1", "", "*"), leaderless)
+	if client.OutcomeOf(results[1].Err) != kv.NotApplied || client.OutcomeOf(results[2].Err) != kv.Unknown {
+		t.Errorf("only a home can rule out the attempt whose response was lost: %v; %v", results[1].Err, results[2].Err)
 	}
 }
 

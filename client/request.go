@@ -92,11 +92,15 @@ type attemptLog struct {
 
 	needsNewID    bool // whether the next attempt generates a write ID
 	isOverlapping bool // whether an earlier attempt at the write is still open
+	isFinal       bool // whether a node has refused all attempts: see [kv.Error.Final]
 }
 
 // sumOutcome returns the outcome of all attempts so far.
 func (r *attemptLog) sumOutcome() kv.Outcome {
-	if r.isOverlapping {
+	switch {
+	case r.isFinal:
+		return kv.NotApplied
+	case r.isOverlapping:
 		return kv.Unknown
 	}
 	return r.outcome
@@ -317,7 +321,7 @@ func (c *Client) sleep(ctx context.Context, wait time.Duration) error {
 }
 
 // recordFailure records a failed attempt. Once any attempt at a write may have been applied, the outcome
-// stays unknown, whatever later attempts report.
+// stays unknown, unless a node reports a final refusal.
 func (r *attemptLog) recordFailure(req request, e *endpoint, status int, err error, now time.Time) {
 	r.attempts++
 	if !isDialError(err) {
@@ -345,6 +349,7 @@ func (r *attemptLog) addOutcome(outcome kv.Outcome, err error) {
 		r.outcome = outcome
 	}
 	if nodeErr := kvError(err); nodeErr != nil {
+		r.isFinal = r.isFinal || nodeErr.Final
 		nodeErr.Outcome = r.sumOutcome()
 	}
 }

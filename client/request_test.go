@@ -141,6 +141,11 @@ func TestWriteAttempts(t *testing.T) {
 		{"internal error, not applied", []step{{status: 500, body: quorumErrorJSON(kv.NotApplied)}}, "a", kv.NotApplied, kv.CodeQuorumUnreached},
 		{"condition fails after an unknown attempt", []step{reset, {status: 412}}, "a b", kv.Unknown, kv.CodePrecondition},
 		{
+			"final refusal after an unknown attempt",
+			[]step{reset, {status: 412, body: `{"code":"precondition","outcome":"not_applied","final":true}`}},
+			"a b", kv.NotApplied, kv.CodePrecondition,
+		},
+		{
 			"unknown stays unknown",
 			slices.Concat([]step{{hang: true}}, slices.Repeat([]step{{status: 503, body: quorumErrorJSON(kv.NotApplied)}}, 7)),
 			"a b c b c b a c", kv.Unknown, kv.CodeQuorumUnreached,

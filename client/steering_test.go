@@ -191,6 +191,7 @@ func TestSmallWriteLeavesASilentNodeAsARetry(t *testing.T) {
 func TestOverlappingAttemptsAtAWrite(t *testing.T) {
 	expired := step{status: 409, body: `{"code":"write_id_expired","outcome":"not_applied"}`}
 	refused := step{status: 412, body: `{"code":"precondition","outcome":"not_applied"}`}
+	final := step{status: 412, body: `{"code":"precondition","outcome":"not_applied","final":true}`}
 	for name, tt := range map[string]struct {
 		first, retry step
 		retryTakes   time.Duration
@@ -203,6 +204,7 @@ func TestOverlappingAttemptsAtAWrite(t *testing.T) {
 		"the first succeeds after a refusal": {retry: refused},
 		"both are refused":                   {first: refused, retry: refused, code: kv.CodePrecondition, outcome: kv.NotApplied},
 		"the first may be applied":           {first: step{status: 504}, retry: refused, code: kv.CodePrecondition, outcome: kv.Unknown},
+		"the refusal is final":               {first: step{status: 504}, retry: final, code: kv.CodePrecondition, outcome: kv.NotApplied},
 		"the retry may be applied":           {first: refused, retry: step{status: 504}, code: kv.CodeTimeout, outcome: kv.Unknown},
 	} {
 		t.Run(name, func(t *testing.T) {

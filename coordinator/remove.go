@@ -245,7 +245,7 @@ func (s *clearer) partialError(err error) error {
 		return err
 	}
 	partial := *e
-	partial.Outcome = kv.Unknown
+	partial.Outcome, partial.Final = kv.Unknown, false
 	partial.Message = fmt.Sprintf("%d items were removed; repeat the request to remove the rest: %s", s.removed, e.Message)
 	return &partial
 }

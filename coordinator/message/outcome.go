@@ -75,7 +75,7 @@ func WithOutcome(err error, o kv.Outcome) error {
 		return err
 	}
 	changed := *e
-	changed.Outcome = o
+	changed.Outcome, changed.Final = o, false
 	return AttachCause(&changed)
 }
 

@@ -119,7 +119,7 @@ class _Slot:
         self.result = result
         if error := result.error:
             self._in_doubt |= in_doubt or error.outcome == "unknown"
-            error.outcome = None if not self.is_write else "unknown" if self._in_doubt else "not_applied"
+            error.outcome = None if not self.is_write else "unknown" if self._in_doubt and not error.final else "not_applied"
             error.attempts, error.write_id, error.context = attempts, self.fields.get("write_id"), self.fields.get("context")
 
 

@@ -24,6 +24,8 @@ class StarlingError(Exception):
     attempts: int = 0
     retryable: bool = False
     """Whether the same request may succeed later."""
+    final: bool = False
+    """Whether the cluster has stored the refusal, so that no attempt with this write ID takes effect."""
 
     def __post_init__(self) -> None:
         self.args = (self.code, self.message)  # Pickling needs these, as when a worker process reports the error.
@@ -34,7 +36,7 @@ class StarlingError(Exception):
 
 def parse_error(status: int, body: dict[str, Any], is_write: bool) -> StarlingError:
     """Convert an error response to the error of one attempt."""
-    error = StarlingError(body["code"], body["message"], status, requests=body.get("requests", []))
+    error = StarlingError(body["code"], body["message"], status, requests=body.get("requests", []), final=body.get("final", False))
     if is_write:
         error.outcome = body.get("outcome", "unknown" if status >= 500 else "not_applied")
     error.retryable = status in (429, 502, 503, 504) or (status >= 500 and error.outcome != "not_applied")

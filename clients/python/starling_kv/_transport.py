@@ -87,7 +87,7 @@ class Call:
     sent: int = 0
     """The number of attempts that may have reached a node."""
     may_be_applied: bool = False
-    """Once an attempt may have been applied, the outcome stays unknown, whatever later attempts report."""
+    """Once an attempt may have been applied, the outcome stays unknown, unless a node reports a final refusal."""
     is_overlapping: bool = False
     """Whether another attempt is still open."""
     has_renewed_token: bool = False
@@ -151,7 +151,7 @@ class Call:
     def record_failure(self, error: StarlingError) -> StarlingError:
         """Record the error of one attempt, and make it describe the whole request."""
         self.may_be_applied |= error.outcome == "unknown"
-        error.outcome = None if not self.write else "unknown" if self.in_doubt else "not_applied"
+        error.outcome = None if not self.write else "unknown" if self.in_doubt and not error.final else "not_applied"
         if not error.attempts:  # The last error of a backup is recorded twice: see Transport._race.
             error.message = f"{self.method} /{self.path}: {error.message}"
         error.attempts, error.write_id, error.context = self.attempts, self.write_id, self.options.get("context")

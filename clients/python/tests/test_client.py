@@ -10,6 +10,7 @@ import time
 import unittest
 from collections.abc import Callable
 from email.utils import formatdate
+from functools import partial
 from typing import Any, assert_type
 from unittest import mock
 
@@ -77,6 +78,12 @@ class ClientTest(unittest.TestCase):
         bucket.get("k")
         self.assert_fails(lambda: bucket.get("k"), "no_access")
         self.assert_headers("authorization", "Bearer a", "Bearer b", "Bearer b", "Bearer c")
+
+    def test_only_a_final_refusal_settles_an_earlier_attempt(self) -> None:
+        for final, outcome in (False, "unknown"), (True, "not_applied"):
+            refusal = Response(412, json={"code": "precondition", "message": "", "outcome": "not_applied", "final": final})
+            bucket = self.connect(httpx.ReadError(""), refusal)
+            self.assert_fails(partial(bucket.put, "k", "v", context=None), "precondition", outcome)
 
     def test_failing_token_function_keeps_the_outcome(self) -> None:
         bucket = self.connect(httpx.ReadError(""), failure(401, "no_access"), token=["a"].pop)

@@ -67,7 +67,7 @@ class Slot {
     this.result = result;
     if (!result.error) return;
     this.#inDoubt ||= inDoubt || result.error.outcome === "unknown";
-    const outcome = this.request.op === "get" ? undefined : this.#inDoubt ? "unknown" : "not_applied";
+    const outcome = this.request.op === "get" ? undefined : this.#inDoubt && !result.error.final ? "unknown" : "not_applied";
     Object.assign(result.error, { outcome, attempts, writeId: this.writeId, context: this.request.context });
   }
 }

@@ -19,6 +19,8 @@ export class StarlingError extends Error {
   attempts = 0;
   /** Whether the same request may succeed later. */
   retryable = false;
+  /** Whether the cluster has stored the refusal, so that no attempt with this write ID takes effect. */
+  final?: boolean;
 
   constructor(code: string, message: string, fields: Partial<StarlingError> = {}) {
     super(message);
@@ -32,6 +34,7 @@ export interface ErrorJSON {
   message: string;
   outcome?: Outcome;
   requests?: number[];
+  final?: boolean;
 }
 
 /** Converts an error response to the error of one attempt. */
@@ -39,7 +42,7 @@ export function parseError(status: number, body: ErrorJSON, isWrite: boolean): S
   const outcome = isWrite ? (body.outcome ?? (status >= 500 ? "unknown" : "not_applied")) : undefined;
   const retryable = [429, 502, 503, 504].includes(status) || (status >= 500 && outcome !== "not_applied");
   const message = body.code === "no_route" ? `${body.message} (this client needs Starling 0.5 or later)` : body.message;
-  return new StarlingError(body.code, message, { status, outcome, retryable, requests: body.requests });
+  return new StarlingError(body.code, message, { status, outcome, retryable, requests: body.requests, final: body.final });
 }
 
 /** Reads the body of an error response, which may come from a proxy instead of a node. */

@@ -131,7 +131,7 @@ class Call implements History {
   /** All attempts of a write send this token. A newer one may cover data that is newer than the write ID, and fail the retry. */
   readonly sessionToken?: string;
   #body?: Uint8Array;
-  /** Once an attempt may have been applied, the outcome stays unknown, whatever later attempts report. */
+  /** Once an attempt may have been applied, the outcome stays unknown, unless a node reports a final refusal. */
   #mayBeApplied = false;
   /** The number of attempts that later ones have overtaken, unless a node has refused them since. */
   #overtaken = 0;
@@ -214,7 +214,7 @@ class Call implements History {
   /** Records the error of one attempt, and makes it describe the whole request. */
   recordFailure(error: StarlingError): StarlingError {
     this.#mayBeApplied ||= error.outcome === "unknown" || (inBrowser && (error.status ?? 0) >= 500);
-    error.outcome = this.request.write && (this.inDoubt ? "unknown" : "not_applied");
+    error.outcome = this.request.write && (this.inDoubt && !error.final ? "unknown" : "not_applied");
     error.message = `${this.request.method} ${this.request.path}: ${error.message}${error.outcome ? `; outcome ${error.outcome}` : ""}`;
     return Object.assign(error, { attempts: this.attempts, writeId: this.writeId, context: this.request.headers?.[CONTEXT] });
   }

@@ -109,6 +109,15 @@ test("an aborted write has an unknown outcome once it was sent", async () => {
   }
 });
 
+test("only a final refusal settles an earlier attempt", async () => {
+  for (const [final, outcome] of [[false, "unknown"], [true, "not_applied"]]) {
+    const refusal = Response.json({ code: "precondition", message: "", outcome: "not_applied", final }, { status: 412 });
+    const replies = [failure(504, "timeout"), refusal];
+    const { bucket } = connect(() => replies.shift()!);
+    await assert.rejects(bucket.counter("k").add(1), { code: "precondition", outcome });
+  }
+});
+
 test("a node that hangs is given up", async (t) => {
   t.mock.timers.enable({ apis: ["setTimeout"] });
   const { bucket } = connect((request) => (queueMicrotask(() => t.mock.timers.tick(10_000)), hang(request)), { attempts: 1 });

@@ -223,7 +223,7 @@ func (im *importer) importKey(ctx context.Context, t wholekey.Target, lines []nu
 		if err != nil {
 			err = addSubject(fmt.Sprintf("line %d: %v", lines[0].number, t.Key), err)
 			if e, ok := errors.AsType[*kv.Error](err); ok { // addSubject has made a copy
-				e.Outcome = kv.Unknown // this write may not have been applied, but others of the request may have been
+				e.Outcome, e.Final = kv.Unknown, false // this write may not have been applied, but others of the request may have been
 			}
 			return counts, err
 		}
