@@ -95,7 +95,8 @@ type Config struct {
 
 	// Bootstrap makes this node create a new cluster, unless it already belongs to one. It does so once
 	// Expect nodes, including itself, are alive. The cluster gets Partitions partitions, which must be a
-	// power of two and defaults to 1024. Set Bootstrap on exactly one node of a cluster.
+	// power of two and defaults to 1024. Set Bootstrap on exactly one node of a cluster. With Seeds, a node
+	// that belongs to no cluster yet refuses to start unless Expect is above 1.
 	Bootstrap  bool
 	Expect     int
 	Partitions int

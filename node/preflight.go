@@ -34,7 +34,7 @@ func Preflight(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Findin
 	n.running, n.cancel = context.WithCancel(ctx)
 	var found []doctor.Finding
 	checkDir := func() error { return datadir.Check(cfg.Dir, cfg.Name) }
-	for _, step := range []func() error{n.initTLS, n.resolveHosts, n.openListeners, checkDir} {
+	for _, step := range []func() error{n.initTLS, n.resolveHosts, n.openListeners, checkDir, n.checkBootstrap} {
 		if err := step(); err != nil {
 			found = append(found, cannotStart(err))
 		}
@@ -53,6 +53,13 @@ func Preflight(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Findin
 
 func cannotStart(err error) doctor.Finding {
 	return doctor.Finding{Level: doctor.Fail, Row: doctor.NoStart, Text: "the node cannot start: " + err.Error()}
+}
+
+func (n *Node) checkBootstrap() error {
+	if _, inCluster, _ := datadir.ReadOwner(n.cfg.Dir); inCluster { // datadir.Check reports any error
+		return nil
+	}
+	return membership.CheckBootstrap(n.cfg.Bootstrap, n.cfg.Expect, n.cfg.Seeds)
 }
 
 // checkStoredData checks that an existing store opens, and that the settings fit its data.

@@ -15,6 +15,15 @@ import (
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 )
 
+func TestPreflightRefusesBootstrapWithSeeds(t *testing.T) {
+	t.Parallel()
+	seed := startNode(t, testConfig(t, 0, 1, nil))
+	cfg := testConfig(t, 0, 1, []string{seed.gossip.Address()})
+	if found := fmt.Sprint(Preflight(t.Context(), cfg, zap.NewNop())); !strings.Contains(found, "cannot start: bootstrap with seeds") {
+		t.Errorf("got %s, want the refusal", found)
+	}
+}
+
 // Preflight detects whether the seeds share the node's secret, and leaves no trace in their membership.
 func TestPreflightChecksSeeds(t *testing.T) {
 	t.Parallel()

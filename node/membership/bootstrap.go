@@ -2,6 +2,7 @@ package membership
 
 import (
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -15,6 +16,18 @@ import (
 // stableTime is how long the set of live nodes must stay unchanged before they form a cluster. The delay
 // gives this node time to learn of a second node that is also bootstrapping.
 const stableTime = time.Second
+
+// CheckBootstrap refuses the settings with which a node that has no cluster yet could create a second one. Seeds show that
+// there are other nodes. If this node starts on an empty directory while they are unreachable, and waits for none of them,
+// it serves an empty cluster whose writes never reach them.
+func CheckBootstrap(bootstrap bool, expect int, seeds []string) error {
+	if !bootstrap || expect > 1 || len(seeds) == 0 {
+		return nil
+	}
+	return &ConfigError{errors.New("bootstrap with seeds needs expect above 1, or this node could create a second cluster: " +
+		"for a new cluster, set expect to its number of nodes, or remove seeds if this is the only node; " +
+		"if the cluster exists, remove bootstrap, and check that this node's data directory is mounted")}
+}
 
 // chooseFounders selects the members of a new cluster from the live nodes, including this one. The
 // bootstrapping node calls it as long as it knows no ring layout. If the cluster cannot be created yet, it
@@ -49,7 +62,7 @@ func chooseFounders(self identity, expect int, live []Peer) (members []Peer, wai
 func (g *Gossip) runBootstrap() {
 	tick := time.NewTicker(stableTime / 4)
 	defer tick.Stop()
-	alone := g.cfg.Expect == 1 && len(g.cfg.Seeds) == 0 // a single-node cluster need not wait for stableTime
+	alone := g.cfg.Expect == 1 // a single-node cluster need not wait for stableTime
 	var seen []binding
 	var since time.Time
 	var problem problemTimer

@@ -1,6 +1,7 @@
 package membership_test
 
 import (
+	"errors"
 	"strings"
 	"testing"
 	"time"
@@ -35,6 +36,22 @@ func TestBootstrapOfOne(t *testing.T) {
 		n.cfg.Bootstrap, n.cfg.Expect, n.cfg.Partitions = true, 1, 8
 		n.start()
 		w.waitFor(100*time.Millisecond, "the node is ready", func() bool { return allAgree(n) })
+	})
+}
+
+// A member keeps its settings, but refuses them when it starts on an empty directory.
+func TestBootstrapWithSeedsNeedsExpect(t *testing.T) {
+	inWorld(t, func(w *world) {
+		member := w.startCluster(2)[0]
+		member.kill()
+		member.cfg.Expect = 1
+		member.start().kill()
+
+		empty := w.addNode(3, 1, 2)
+		empty.cfg.Bootstrap, empty.cfg.Expect, empty.cfg.Partitions = true, 1, 8
+		if refusal, ok := errors.AsType[*membership.ConfigError](empty.tryStart()); !ok || !strings.Contains(refusal.Error(), "set expect") {
+			t.Errorf("got %v, want a refusal with the remedy", refusal)
+		}
 	})
 }
 
@@ -92,7 +109,7 @@ func TestLateBootstrapJoins(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.startCluster(3)
 		late := w.addNode(9, 1)
-		late.cfg.Bootstrap, late.cfg.Expect, late.cfg.Partitions = true, 1, 8
+		late.cfg.Bootstrap, late.cfg.Expect, late.cfg.Partitions = true, 2, 8
 		late.start()
 		w.waitFor(10*time.Second, "the late node has joined the existing cluster", func() bool { return allAgree(append(nodes, late)...) })
 	})

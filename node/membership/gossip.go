@@ -92,6 +92,9 @@ func newGossip(cfg Config, views *Views) (*Gossip, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
+	if err := CheckBootstrap(cfg.Bootstrap && views.Durable().Digest() == 0, cfg.Expect, cfg.Seeds); err != nil {
+		return nil, err
+	}
 	g := &Gossip{
 		announcing:      make(chan struct{}, 1),
 		cfg:             cfg,

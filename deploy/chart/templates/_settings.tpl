@@ -9,7 +9,8 @@
 {{- end }}
 {{- $_ := set $settings $key $value }}
 {{- end }}
-{{- if not (hasKey $settings "seeds") }}
+{{- /* A single node gets no seeds, because it would then refuse to create the cluster. */}}
+{{- if and (gt (int .Values.replicas) 1) (not (hasKey $settings "seeds")) }}
 {{- $_ := set $settings "seeds" (list (printf "%s-nodes:%s" (include "starling.name" .) (splitList ":" $settings.gossip | last))) }}
 {{- end }}
 {{- if (.Values.tls).secretName }}

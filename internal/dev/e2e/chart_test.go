@@ -202,6 +202,13 @@ func TestChartSettingsTakeEffect(t *testing.T) {
 	}
 }
 
+func TestChartGivesASingleNodeNoSeeds(t *testing.T) {
+	text := render(t, "--set=replicas=1").settings.Data["shop-starling-0.toml"]
+	if !strings.Contains(text, "bootstrap = true\n") || strings.Contains(text, "seeds") {
+		t.Errorf("the node would not create a cluster:\n%s", text)
+	}
+}
+
 // The hooks and the backup job must be able to pull from the same registry, and run on the same machines, as the nodes.
 func TestChartSchedulingValuesReachEveryPod(t *testing.T) {
 	o := render(t, "--set=imagePullSecrets[0].name=registry,tolerations[0].key=storage,nodeSelector.pool=fast,priorityClassName=high",

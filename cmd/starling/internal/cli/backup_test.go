@@ -60,9 +60,12 @@ func startBackupNodes(t *testing.T, count int, repairs node.RepairOptions, chang
 	for i, n := range plan.AllNodes() {
 		c.configs = append(c.configs, node.Config{
 			Name: n.Name, Dir: t.TempDir(), Listen: n.Listen, Admin: n.Admin, Peer: n.Peer, Gossip: n.Gossip,
-			Seeds: []string{plan.Node(1).Gossip}, Secrets: secret.Set{bytes.Repeat([]byte{7}, 32)},
+			Secrets:   secret.Set{bytes.Repeat([]byte{7}, 32)},
 			Bootstrap: i == 0, Expect: count, Partitions: 2, MinFree: 1 << 20, Repairs: repairs, Redis: resp.Settings{Listen: n.Redis},
 		})
+		if count > 1 {
+			c.configs[i].Seeds = []string{plan.Node(1).Gossip}
+		}
 		c.configs[i].Defaults.Timeout = 30 * time.Second
 		for _, change := range changes {
 			change(&c.configs[i])

@@ -27,11 +27,12 @@ type networkFlags struct {
 	AdvertisePorts []string `placeholder:"REACHED:LISTENED" help:"External ports of this node: 18701:8701 if 18701 is mapped to 8701."`
 }
 
+//nolint:lll // a tag cannot be wrapped
 type membershipFlags struct {
 	Seeds []string `placeholder:"HOST:PORT" help:"Gossip addresses of one or more other nodes."`
 
 	Bootstrap  bool `help:"Create a new cluster, unless this node already belongs to one. Set it on exactly one node."`
-	Expect     int  `default:"1" placeholder:"NODES" help:"With --bootstrap: wait for this many nodes, including this one."`
+	Expect     int  `default:"1" placeholder:"NODES" help:"With --bootstrap: wait for this many nodes, including this one. With --seeds: at least 2."`
 	Partitions int  `default:"1024" help:"With --bootstrap: number of partitions, a power of two."`
 
 	Join string `enum:"auto,manual" default:"auto" help:"When to join: auto (once all members are up) or manual (on starling cluster join)."`
