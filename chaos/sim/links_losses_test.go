@@ -184,7 +184,8 @@ func removeCutOffNodes(r *linkRun, c *linkedCluster, owners []*machine) {
 	c.isolateNode(owners[0].index)
 	c.isolateNode(owners[1].index)
 	r.wait(10 * time.Second)
-	c.submitChangeAt(owners[2], rebalance.ChangeRequest{Kind: rebalance.KindRemove, Nodes: listNames(owners[:2])}, plan.Fault{}, nil, 1)
+	removal := rebalance.ChangeRequest{Kind: rebalance.KindRemove, Nodes: listNames(owners[:2]), Minority: true}
+	c.submitChangeAt(owners[2], removal, plan.Fault{}, nil, 1)
 	r.wait(retryTime)
 }
 
@@ -236,7 +237,8 @@ func removeWhileRaisingN(r *linkRun, c *linkedCluster, owners []*machine) {
 		_, err := p.PutBucket(ctx, linkedBucket, bucket.Change{Policy: r.policy, Properties: bucket.Properties{N: 5}})
 		return err
 	}))
-	removal, err := rebalance.ChangeRequest{Kind: rebalance.KindRemove, Nodes: listNames(owners[:2])}.Plan(c.clusterStateAt(owners[2]))
+	request := rebalance.ChangeRequest{Kind: rebalance.KindRemove, Nodes: listNames(owners[:2]), Minority: true}
+	removal, err := request.Plan(c.clusterStateAt(owners[2]))
 	r.require(err)
 	removal.Prospect.Pauses = 1
 	r.require(r.callAndWait(owners[2], func(ctx context.Context, p *process) error { return p.ApplyPlan(ctx, removal) }))

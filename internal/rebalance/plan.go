@@ -36,7 +36,8 @@ type ChangeRequest struct {
 	// Weight and Zone are the new values for [KindSet]. A nil value leaves the setting unchanged.
 	Weight *uint32 `json:"weight,omitempty"`
 	Zone   *string `json:"zone,omitempty"`
-	// Minority allows the change even if only half of the members, or fewer, respond.
+	// Minority allows the change even if only half of the members, or fewer, respond, or if it gives up a majority of a
+	// partition's replicas.
 	Minority bool `json:"minority,omitempty"`
 }
 
@@ -50,6 +51,7 @@ type ClusterState struct {
 	All      []Node // the members and all other known nodes
 	N        int    // default replication factor
 	MaxN     int    // highest replication factor of any stored key
+	BucketNs []int  // replication factors that buckets use
 }
 
 // Node is the latest information about one node.
@@ -155,7 +157,7 @@ func (p *planner) finishPlan() (Plan, error) {
 
 // estimateEffects fills in the plan's resulting layout, data movement and warnings.
 func (p *planner) estimateEffects() {
-	p.warnOfLoss()
+	p.checkLoss()
 	p.plan.Layout = p.plan.View.Ahead(p.plan.Prospect).Newest().Version()
 	p.plan.Done = p.Kind == KindPause || p.plan.Prospect.Proposed == nil && len(p.plan.View.Active()) == 1
 	if next := p.newProposal(); next != nil {

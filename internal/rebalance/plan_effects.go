@@ -114,8 +114,9 @@ func (p *planner) warnf(format string, args ...any) {
 	p.plan.Warnings = append(p.plan.Warnings, fmt.Sprintf(format, args...))
 }
 
-// warnOfLoss warns about partitions whose data may exist only on the members that are declared lost.
-func (p *planner) warnOfLoss() {
+// checkLoss warns about partitions whose data may exist only on the members that are declared lost. If that includes
+// quorum writes, it refuses the request unless Minority is set.
+func (p *planner) checkLoss() {
 	if len(p.plan.Lost) == 0 {
 		return
 	}
@@ -124,7 +125,7 @@ func (p *planner) warnOfLoss() {
 			p.warnf("%s is alive: use starling cluster leave %s instead, so that it hands off its data", name, name)
 		}
 	}
-	withoutReplica, quorums := 0, 0
+	withoutReplica := 0
 	for part := range p.View.Partitions() {
 		owners := p.View.Owners(ring.Partition(part), p.N)
 		concerned := slices.ContainsFunc(owners, func(id kv.NodeID) bool { return p.plan.Prospect.IsGone(id) })
@@ -132,24 +133,52 @@ func (p *planner) warnOfLoss() {
 		if concerned && !others {
 			withoutReplica++
 		}
-		lost := 0
-		for _, id := range owners {
-			if p.plan.Prospect.IsGone(id) {
-				lost++
-			}
-		}
-		if 2*lost > len(owners) {
-			quorums++
-		}
 	}
-	if quorums > 0 {
+	total := humanize.Comma(int64(p.View.Partitions()))
+	switch quorums := p.countLostMajorities(); {
+	case quorums == 0:
+	case p.Minority:
 		p.warnf("%s of %s partitions lose a majority of their replicas: acknowledged quorum writes may be lost there",
-			humanize.Comma(int64(quorums)), humanize.Comma(int64(p.View.Partitions())))
+			humanize.Comma(int64(quorums)), total)
+	default:
+		p.refusef("without %s, %s of %s partitions would lose a majority of their replicas, and with it acknowledged writes: "+
+			"start the nodes, and use starling cluster leave; or, if they are lost and not running elsewhere, add --minority",
+			english.WordSeries(p.plan.Lost, "and"), humanize.Comma(int64(quorums)), total)
 	}
 	if withoutReplica > 0 {
 		p.warnf("%s of %s partitions have no other responding replica: data with no other copy is lost permanently",
-			humanize.Comma(int64(withoutReplica)), humanize.Comma(int64(p.View.Partitions())))
+			humanize.Comma(int64(withoutReplica)), total)
 	}
+}
+
+// countLostMajorities returns the number of partitions in which the plan removes a replica, and most replicas for some n
+// in use are then removed. Those nodes may have the only copies of quorum writes. If they are only cut off, they also go
+// on acknowledging writes, which the cluster never receives.
+func (p *planner) countLostMajorities() (count int) {
+	factors := slices.Concat([]int{p.N}, p.BucketNs)
+	if p.Kind == KindReplace && len(p.Nodes) == 1 { // with --rejoin-empty, the operator has given up that node's own data
+		factors = slices.DeleteFunc(factors, func(n int) bool { return n == 1 })
+	}
+	slices.Sort(factors)
+	factors = slices.Compact(factors)
+	for part := range p.View.Partitions() {
+		if slices.ContainsFunc(factors, func(n int) bool {
+			return slices.ContainsFunc(p.View.OwnersByLayout(ring.Partition(part), n), p.losesMajority)
+		}) {
+			count++
+		}
+	}
+	return count
+}
+
+func (p *planner) losesMajority(owners []kv.NodeID) bool {
+	lost, isAffected := 0, false
+	for _, id := range owners {
+		if p.plan.Prospect.IsGone(id) {
+			lost, isAffected = lost+1, isAffected || !p.Prospect.IsGone(id)
+		}
+	}
+	return isAffected && 2*lost > len(owners)
 }
 
 // warnOfZones warns about partitions with several replicas in one zone.

@@ -377,6 +377,37 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
+func TestLossOfAMajorityNeedsMinority(t *testing.T) {
+	removeN4 := func(k *ClusterState) { *k = k.afterRequest(t, newRequest(KindRemove, "n4")) }
+	for _, c := range []struct {
+		name      string
+		order     ChangeRequest
+		change    func(*ClusterState)
+		isRefused bool
+	}{
+		{"one node", newRequest(KindRemove, "n5"), func(*ClusterState) {}, false},
+		{"two nodes", newRequest(KindRemove, "n4", "n5"), func(*ClusterState) {}, true},
+		{"one after the other", newRequest(KindRemove, "n5"), removeN4, true},
+		{"two nodes with n=5", newRequest(KindRemove, "n4", "n5"), func(k *ClusterState) { k.N = 5 }, false},
+		{"a bucket with n=3", newRequest(KindRemove, "n4", "n5"), func(k *ClusterState) { k.N, k.BucketNs = 5, []int{3} }, true},
+		{"a replacement", newRequest(KindReplace, "n5", "n6"), func(*ClusterState) {}, false},
+		{"a replacement with n=1", newRequest(KindReplace, "n5", "n6"), func(k *ClusterState) { k.BucketNs = []int{1} }, true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			k := newState(t, "n1 n2 n3 n4 n5", "n6")
+			k.nodeNamed("n4").Status, k.nodeNamed("n5").Status = nil, nil
+			c.change(&k)
+			if _, err := c.order.Plan(k); (err != nil) != c.isRefused || (err != nil && !strings.Contains(err.Error(), "add --minority")) {
+				t.Errorf("got %v, want a refusal: %t", err, c.isRefused)
+			}
+			c.order.Minority = true
+			if _, err := c.order.Plan(k); err != nil {
+				t.Errorf("with Minority: %v", err)
+			}
+		})
+	}
+}
+
 func TestWarnings(t *testing.T) {
 	inZones := func(zones ...string) func(*ClusterState) {
 		return func(k *ClusterState) {
@@ -506,7 +537,7 @@ func TestRequestsDuringProposalOfRemovedSide(t *testing.T) {
 	if _, err := newRequest(KindCancel).Plan(k); err == nil || CanCancel(k.View, k.Prospect) {
 		t.Error("a cancel can withdraw the proposal, after which the nodes would accept the other side's layouts")
 	}
-	after := k.afterRequest(t, newRequest(KindRemove, "n3"))
+	after := k.afterRequest(t, ChangeRequest{Kind: KindRemove, Nodes: []string{"n3"}, Minority: true})
 	if got, want := DescribeChange(k.View.Newest(), after.Prospect.Proposed, after.Prospect.IsGone), "n3 and n5 are removed"; got != want {
 		t.Errorf("the change is %q, want %q", got, want)
 	}

@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -353,6 +354,11 @@ func (c *Core) surveyNodes(ctx context.Context, all []ring.Member) rebalance.Clu
 	statuses := c.repairs.rebalancer.Poll(ctx, all)
 	known := rebalance.ClusterState{All: make([]rebalance.Node, len(all)), N: c.opts.Defaults.N}
 	known.View, known.Prospect = layoutService{c}.durableLayouts()
+	var factors bucket.Factors
+	for _, e := range c.Buckets().All() {
+		factors |= e.Factors | bucket.FactorsOf(e.N)
+	}
+	known.BucketNs = factors.All()
 	for i, m := range all {
 		n := &known.All[i]
 		n.Member, n.Connected = m, c.discovery.Alive(m.ID) && c.client.Connected(m.ID)

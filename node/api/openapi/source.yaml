@@ -597,7 +597,7 @@ paths:
         - {name: nodes, schema: *string, example: "n4,n5", description: The names of the nodes. Separate them with commas.}
         - {name: weight, schema: {type: integer, minimum: 0}, description: The new weight for `order=set`.}
         - {name: zone, schema: *string, description: The new zone for `order=set`.}
-        - {name: minority, schema: *bool, description: Allows the change even if no majority of the members responds.}
+        - {name: minority, schema: *bool, description: Allows the change even if no majority of the members responds or most replicas of a partition are given up.}
         - {name: basis, schema: *string, description: The `basis` of the plan that you reviewed. A POST fails if the plan has changed.}
       responses: {"200": {description: The plan., json: ChangePlan}}
       errors: [409, 504]

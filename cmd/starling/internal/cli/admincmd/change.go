@@ -29,7 +29,7 @@ type changeFlags struct {
 
 	DryRun   bool `help:"Show the plan without changing anything."`
 	Wait     bool `help:"Wait until the change is complete."`
-	Minority bool `help:"Proceed even if no majority of the members is reachable."`
+	Minority bool `help:"Proceed even if no majority of the members is reachable, or most replicas of a partition are given up."`
 }
 
 type confirmFlag struct {

@@ -139,7 +139,7 @@ func (c *removalConfirmation) Decode(ctx *kong.DecodeContext) error {
 func (*clusterRemoveCmd) Help() string {
 	return `Use this for nodes that will not come back. The cluster stops waiting for them, and rebuilds
 their replicas from the other nodes. Writes that only the removed nodes stored are lost. If
-you remove two or more nodes, that can include acknowledged quorum writes. A removed node
+that could include acknowledged quorum writes, the command needs --minority. A removed node
 can never return with the same ID, so stop its process if it is running. For a healthy node,
 use starling cluster leave instead.
 

@@ -493,7 +493,11 @@ func (c *devAddCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 	return nil
 }
 
-type devRemoveCmd struct{ nodeArgs }
+type devRemoveCmd struct {
+	nodeArgs
+
+	Minority bool `help:"Remove nodes that are down even if acknowledged writes may be lost."`
+}
 
 // Run takes nodes out of the cluster and stops them. A running node hands over its data first. A node that is
 // down is removed without a handover.
@@ -517,7 +521,8 @@ func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 		return base.Usagef("at least one of %s is unknown or in another cluster: see starling dev status", strings.Join(c.Names, ", "))
 	}
 	// Remove the members that are down first, because a running member cannot leave while another is down.
-	for _, o := range []rebalance.ChangeRequest{{Kind: rebalance.KindRemove, Nodes: down}, {Kind: rebalance.KindLeave, Nodes: alive}} {
+	removal := rebalance.ChangeRequest{Kind: rebalance.KindRemove, Nodes: down, Minority: c.Minority}
+	for _, o := range []rebalance.ChangeRequest{removal, {Kind: rebalance.KindLeave, Nodes: alive}} {
 		if len(o.Nodes) == 0 {
 			continue
 		}
