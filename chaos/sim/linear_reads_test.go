@@ -274,6 +274,25 @@ func TestReadsOnFullDisks(t *testing.T) {
 	}
 }
 
+// With full disks and a replica down, no quorum agrees on the key. A read must not show the write that only the home has.
+func TestReadFailsOnFullDisks(t *testing.T) {
+	playReadScene(t, func(s *readScene) {
+		reconnect := s.strandWriteOnFullDisks(s.run.owners, 0)
+		s.run.startFault(plan.Kill, s.third, nil, time.Hour)
+		reconnect()
+		for _, m := range []*machine{s.home, s.second} {
+			var got string
+			err := s.run.runRequest("plain read", func(ctx context.Context) (err error) {
+				got, err = s.reader(ctx, m.process.Coordinator(), s.key)
+				return err
+			})
+			if !coordinator.IsDiskFull(err) {
+				s.t.Errorf("%s read %q, %v; want the error for a full disk", m.name, got, err)
+			}
+		}
+	})
+}
+
 // isTakenOver reports whether a majority holds the data of the record under a later epoch.
 func (s *readScene) isTakenOver(record kv.Record) bool {
 	s.t.Helper()

@@ -170,19 +170,34 @@ func (rd *Reader) readWithoutHome(ctx context.Context, p quorum.Plan, q Request,
 	isUnusable := func(r Reply) bool { return err != nil || r.Err != nil || !r.InSync || r.ItemResult == nil }
 	usable := slices.DeleteFunc(slices.Clone(all.Replies), isUnusable)
 	proven := slices.DeleteFunc(slices.Clone(usable), func(r Reply) bool { return r.ItemResult.IsUnproven(len(all.Items)) })
-	if some, ok := all.findQuorum(p, proven, (*Reply).hasSameData); ok && some.IsSettled(q.Key, rd.pool.Clock) {
+	// An unrecorded expiry does not refuse the read, because the home cannot record it.
+	if some, ok := all.findQuorum(p, proven, (*Reply).hasSameData); ok && some.showsOnlyCommitted(q.Key) {
+		some.checkedAt = rd.pool.Clock.Now()
 		return some, true
 	}
-	// Reads must work on full disks. These results have every acknowledged write, and may have a failed one.
-	if found.showsWholeSteps(q.Key) || found.hasIdleLog() {
+	if found.showsOnlyCommitted(q.Key) {
 		return found, true
+	}
+	if q.Key == q.Key.Log() {
+		usable = proven
 	}
 	some, ok := all.findQuorum(p, usable, func(a, b *Reply) bool {
 		pair := Result{Items: all.Items, Replies: []Reply{*a, *b}}
 		return pair.hasIdleLog()
 	})
 	some.checkedAt = rd.pool.Clock.Now()
-	return some, ok
+	return some, ok && some.showsOnlyCommitted(q.Key)
+}
+
+// showsOnlyCommitted reports whether the merged replies have every acknowledged write, and none that can still be lost.
+// Unlike [Result.IsSettled], it allows for replicas that have not stored all data records, which hold only committed
+// changes. A log record needs proof of its commit, even if no home can provide one:
+//
+//  1. A home stores a write in its own log record, and is cut off.
+//  2. The disks fill up, so that no home can commit that record. A read merges it, and returns the write.
+//  3. The first home fails. The next one reads a quorum that lacks the write.
+func (res *Result) showsOnlyCommitted(key kv.Key) bool {
+	return (res.showsWholeSteps(key) || res.hasIdleLog()) && (key != key.Log() || res.isCommitted())
 }
 
 // findQuorum merges a quorum of the given replies that all agree with one of them.
