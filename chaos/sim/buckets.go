@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
 )
 
 // enableHomes makes [plan.HomedBucket] linearizable, by giving each key a home: one replica that orders its
@@ -22,11 +24,19 @@ func (w *world) enableHomes(f plan.Fault) {
 		retry()
 		return
 	}
-	core := m.process.Core
+	core, change := m.process.Core, bucket.Change{Policy: bucket.LWW, Home: true, DefaultN: m.process.defaultN}
 	w.requests.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), operatorTimeout)
 		defer cancel()
-		unreached, err := core.PutBucket(ctx, plan.HomedBucket, bucket.Change{Policy: bucket.LWW, Home: true})
+		unreached, err := core.PutBucket(ctx, plan.HomedBucket, change)
+		// The scenes rely on the homes. So go on as if the unreachable member had failed just after the check of all members.
+		if errors.Is(err, bucket.ErrRefused) && strings.Contains(err.Error(), "did not respond") {
+			next, _ := core.Buckets().Put(plan.HomedBucket, change, m.id, time.Now())
+			if core.OldestRelease() >= release.V09 {
+				next = next.MarkLeaderless(plan.HomedBucket, true)
+			}
+			err = errors.Join(err, core.MergeBucketTable(next))
+		}
 		w.sched.Post("homes at "+m.name, func(uint64) {
 			w.sched.Tracef("%s: homes, unheard %v, %v", m.name, unreached, err)
 			if err != nil || len(unreached) > 0 {
@@ -87,6 +97,14 @@ func (w *world) waitForNewN() {
 // hasMixedN reports whether the node knows a bucket whose values are still being migrated to a new n.
 func (m *machine) hasMixedN() bool {
 	return m.process != nil && len(m.process.Buckets().Migrating()) > 0
+}
+
+// isSwitchingToHomes reports whether the node knows a bucket whose migration after turning homes on has not ended.
+func (m *machine) isSwitchingToHomes() bool {
+	return m.hasMixedN() && slices.ContainsFunc(m.process.Buckets().Migrating(), func(name string) bool {
+		e, _ := m.process.Buckets().Get(name)
+		return e.LeaderlessUntil != 0
+	})
 }
 
 // describeBucket returns each member's settings for the default bucket, for a failure report.

@@ -219,7 +219,7 @@ func (r *linearRun) runRequest(name string, request func(context.Context) error)
 // putBucket configures the bucket of a Redis database, making it linearizable if homes is true. It retries
 // until all nodes know the change.
 func (r *linearRun) putBucket(database int, homes bool) {
-	change := bucket.Change{Policy: bucket.LWW, Home: homes}
+	change := bucket.Change{Policy: bucket.LWW, Home: homes, AwaitMigration: database != switchedDB}
 	if database == wideDB {
 		change.N = 5
 	}
@@ -422,6 +422,9 @@ func (r *linearRun) auditAfterRecovery() {
 	auditAll(pickOne(r.rng, r.machines...))
 	r.repairAll()
 	auditAll(pickOne(r.rng, r.machines...))
+	if slices.ContainsFunc(r.machines, (*machine).isSwitchingToHomes) { // requests need all members until then
+		r.waitForNewN()
+	}
 	r.startFault(plan.Kill, r.owners[0], nil, healTimeout)
 	auditAll(r.owners[1])
 }

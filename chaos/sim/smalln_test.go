@@ -246,11 +246,13 @@ func TestSmallNAwaitsTheMigrationToHomes(t *testing.T) {
 	playSweepScene(t, 0, func(s sweepScene) {
 		s.writeWithQuorum(s.holder, s.key, 1, 1)
 		s.crashHolder()
-		for _, name := range []string{s.key.Bucket, "another"} {
-			s.runStep("turn homes on", func(ctx context.Context) error {
-				_, err := s.others[0].process.PutBucket(ctx, name, bucket.Change{Home: true})
-				return err
-			})
+		table := s.others[0].process.Buckets()
+		for _, name := range []string{s.key.Bucket, "another"} { // as if the holder had crashed just after the check of all members
+			table, _ = table.Put(name, bucket.Change{Home: true, DefaultN: 3}, s.others[0].id, time.Now())
+			table = table.MarkLeaderless(name, true)
+		}
+		for _, m := range s.others {
+			s.runStep("turn homes on", func(context.Context) error { return m.process.MergeBucketTable(table) })
 		}
 		s.expectRefusal(s.others[0])
 		s.expectKeys("another", 0)

@@ -111,23 +111,3 @@ func TestHomesSeeWeakWrites(t *testing.T) {
 		})
 	}
 }
-
-// TestMigrationToHomesWithANodeDown checks that an unfinished migration refuses nothing, and ends when the node returns.
-func TestMigrationToHomesWithANodeDown(t *testing.T) {
-	playResizeScene(t, 3, switchedDB, func(s *resizeScene) {
-		only, other := s.owners[0], s.owners[1]
-		weak := s.writeWeakly(only, "weak", coordinator.Options{N: 1})
-		s.startFault(plan.Kill, only, nil, healTimeout)
-		if pending := s.turnHomesOn(other); !slices.Contains(pending, only.name) {
-			s.t.Errorf("the migration waits for %v, but not for %s", pending, only.name)
-		}
-		s.wait(25 * time.Second)
-		s.expectReply(other, "1", "INCR", s.findKey(s.database, "other").Name)
-		s.endFaults()
-		if s.waitForNewN(); len(s.violations) > 0 {
-			s.t.Fatal(s.violations)
-		}
-		s.startFault(plan.Kill, only, nil, healTimeout)
-		s.expectReply(other, "21", "INCR", weak.Name)
-	})
-}

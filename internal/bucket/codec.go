@@ -29,6 +29,10 @@ const extendedVersion = 3
 // the unknown version stops it in the same way.
 const linkedVersion = 4
 
+// leaderlessN is the factor under which [Entry.LeaderlessUntil] is encoded among the uses. Release 0.8 merges such a use in
+// the same way, needs no quorum for it, and drops it when the migration ends. The table therefore needs no new version.
+const leaderlessN = 0
+
 // HasSlots reports whether a bucket that groups its keys like Redis hash slots ([kv.GroupSlot]) was ever
 // created.
 func (t Table) HasSlots() bool {
@@ -105,8 +109,12 @@ func Decode(b []byte) (Table, error) {
 func (e Entry) append(dst []byte, version byte) []byte {
 	dst = binary.AppendUvarint(dst, e.Generation)
 	dst = wire.AppendBool(append(appendStamp(dst, e.First), byte(e.Created)), e.Switched)
-	dst = binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, uint64(e.MigratedAt)), uint64(len(e.Uses)))
-	for _, u := range e.Uses {
+	uses := e.Uses
+	if e.LeaderlessUntil != 0 {
+		uses = slices.Concat([]Use{{leaderlessN, e.LeaderlessUntil}}, uses)
+	}
+	dst = binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, uint64(e.MigratedAt)), uint64(len(uses)))
+	for _, u := range uses {
 		dst = binary.BigEndian.AppendUint64(append(dst, u.N), uint64(u.Last))
 	}
 	dst = wire.AppendUint64s(dst, e.Migrated)
@@ -144,7 +152,10 @@ func readEntry(b []byte, version byte) (Entry, error) {
 	e := Entry{
 		Generation: rd.Uvarint(), First: readStamp(rd), Created: Policy(rd.Byte()), Switched: rd.Bool(), MigratedAt: kv.HLC(rd.Uint64()),
 	}
-	e.Uses = wire.ReadList(rd, 9, kv.MaxN, func() Use { return Use{rd.Byte(), kv.HLC(rd.Uint64())} })
+	e.Uses = wire.ReadList(rd, 9, kv.MaxN+1, func() Use { return Use{rd.Byte(), kv.HLC(rd.Uint64())} })
+	if len(e.Uses) > 0 && e.Uses[0].N == leaderlessN {
+		e.LeaderlessUntil, e.Uses = e.Uses[0].Last, e.Uses[1:]
+	}
 	e = e.normalizeUses()
 	e.Migrated = wire.ReadUint64s[kv.NodeID](rd, maxEntryBytes/8)
 	e.Last, e.Deleted = readStamp(rd), rd.Bool()

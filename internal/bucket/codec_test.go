@@ -27,6 +27,21 @@ func exampleTable() Table {
 	}})
 }
 
+// The mark of a switch to homes must look like a use of n=0, which release 0.8 reads and merges.
+func TestLeaderlessUntilIsEncodedAsAUse(t *testing.T) {
+	marked := exampleTable().EnableHomes("carts").MarkLeaderless("carts", true)
+	e, _ := marked.Get("carts")
+	asUse := e
+	asUse.LeaderlessUntil, asUse.Uses = 0, append([]Use{{0, e.Last.At}}, e.Uses...)
+	if newTable(map[string]Entry{"carts": asUse}).Digest() != marked.Digest() {
+		t.Errorf("encodes to %x", marked.Append(nil))
+	}
+	decoded, err := Decode(marked.Append(nil))
+	if got, _ := decoded.Get("carts"); err != nil || got.LeaderlessUntil != e.Last.At || len(got.Uses) != len(e.Uses) {
+		t.Errorf("decodes to %+v, %v", got, err)
+	}
+}
+
 func TestGolden(t *testing.T) {
 	if got := hex.EncodeToString(exampleTable().Append(nil)); got != golden {
 		t.Errorf("encodes to\n%s\nwant\n%s", got, golden)

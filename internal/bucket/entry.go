@@ -121,6 +121,9 @@ type Entry struct {
 	// key. Deleting the bucket does not clear the flag. The bucket's records survive the delete, and still
 	// depend on their homes.
 	HasHomes bool
+	// LeaderlessUntil is the time of the change that turned homes on, or 0 once the migration after it has ended. Until then,
+	// any member may hold the only copy of a write that was acknowledged without a home.
+	LeaderlessUntil kv.HLC
 
 	// When the bucket's replication factor changes or it gets homes, every node must migrate its values.
 	// These fields track that migration:
@@ -160,13 +163,23 @@ func (e Entry) Policy() Policy {
 // IsMigrating reports whether some member has yet to copy the bucket's records to the replicas of its current n.
 func (e Entry) IsMigrating() bool { return len(e.Uses) > 1 || e.IsMigratingToHomes() }
 
-// IsMigratingToHomes reports whether the only reason for a migration is that the bucket has become linearizable. The change
-// that turns homes on leaves its n in Uses until the migration ends. A single factor adds no quorum to any request.
-func (e Entry) IsMigratingToHomes() bool { return e.HasHomes && len(e.Uses) == 1 }
+// IsMigratingToHomes reports whether the bucket has become linearizable, and no home can have used another n than the current
+// one. The migration then need not wait for such writes. The change that turns homes on leaves its n in Uses until the
+// migration ends. A single factor adds no quorum to any request.
+func (e Entry) IsMigratingToHomes() bool {
+	return e.HasHomes && (len(e.Uses) == 1 || (e.LeaderlessUntil != 0 && e.LeaderlessUntil >= e.Last.At))
+}
+
+// AwaitsChange reports whether this node has learned of the homes from a home's request, and has yet to receive the change
+// that turned them on. That change may have set another n too.
+func (e Entry) AwaitsChange() bool { return e.LeaderlessUntil > e.Last.At }
+
+// HasMigratedToHomes reports whether all members refuse writes without a home, and have copied the earlier ones to all replicas.
+func (e Entry) HasMigratedToHomes() bool { return e.HasHomes && e.MigratedAt != 0 && !e.IsMigrating() }
 
 // nextStamp returns a stamp that is later than every stamp in the entry.
 func (e Entry) nextStamp(by kv.NodeID, now time.Time) Stamp {
-	return Stamp{At: max(e.First.At, e.Last.At).Next(now), By: by}
+	return Stamp{At: max(e.First.At, e.Last.At, e.MigratedAt, e.LeaderlessUntil).Next(now), By: by}
 }
 
 func (e Entry) merge(o Entry) Entry {
@@ -177,7 +190,7 @@ func (e Entry) merge(o Entry) Entry {
 	case o.Generation == e.Generation:
 		out = e.mergeSameGeneration(o)
 	}
-	out.HasHomes = e.HasHomes || o.HasHomes
+	out.HasHomes, out.LeaderlessUntil = e.HasHomes || o.HasHomes, max(e.LeaderlessUntil, o.LeaderlessUntil)
 	out.links = e.links.merge(o.links)
 	out.MigratedAt, out.Uses, out.Migrated = max(e.MigratedAt, o.MigratedAt), slices.Concat(e.Uses, o.Uses), nil
 	out = out.normalizeUses()
@@ -195,13 +208,17 @@ func (e Entry) merge(o Entry) Entry {
 // factor. If they do, a node that has finished the migration for one entry has also finished it for the
 // other.
 func (e Entry) sameUses(o Entry) bool {
-	return e.Generation == o.Generation && e.compareChange(o) == 0 && e.MigratedAt == o.MigratedAt && slices.Equal(e.Uses, o.Uses)
+	return e.Generation == o.Generation && e.compareChange(o) == 0 && e.MigratedAt == o.MigratedAt && slices.Equal(e.Uses, o.Uses) &&
+		e.LeaderlessUntil == o.LeaderlessUntil
 }
 
 // normalizeUses tidies the list of the bucket's recent replication factors (e.Uses). It keeps only the newest
 // entry for each factor. It drops the entries that are not newer than the last finished migration
 // (e.MigratedAt). It then rebuilds the set e.Factors from the list.
 func (e Entry) normalizeUses() Entry {
+	if e.LeaderlessUntil <= e.MigratedAt {
+		e.LeaderlessUntil = 0
+	}
 	last := make(map[uint8]kv.HLC)
 	for _, u := range e.Uses {
 		if u.Last > e.MigratedAt {
@@ -219,7 +236,7 @@ func (e Entry) normalizeUses() Entry {
 // withFactorChange records that the replication factor changed at the given time. The arguments before and
 // now are the old and the new factor.
 func (e Entry) withFactorChange(at kv.HLC, before, now int) Entry {
-	if e.HasHomes && before == now && len(e.Uses) == 0 && e.MigratedAt != 0 {
+	if before == now && e.HasMigratedToHomes() {
 		return e // the bucket's migration to homes has ended, and must not start again
 	}
 	e.Uses, e.Migrated = append(slices.Clip(e.Uses), Use{uint8(before), at}, Use{uint8(now), at}), nil

@@ -2,6 +2,7 @@ package bucket
 
 import (
 	"fmt"
+	"strings"
 
 	"github.com/starling-kv/starling/kv"
 )
@@ -26,6 +27,15 @@ const (
 
 // RedisBaseName returns the default name of a Redis database's bucket, without the suffix for its key groups.
 func RedisBaseName(db int) string { return fmt.Sprintf(redisNameFormat, db) }
+
+// IsReserved reports whether a bucket has never been created, and has a name with which Redis databases are created on first
+// use. That must work while a member is unreachable, so no member may hold writes that a home's quorum could miss:
+//
+//   - A reserved bucket refuses the writes that need no majority of the default n replicas.
+//   - Creating it without homes, which ends that refusal, needs all members.
+func (e Entry) IsReserved(name string) bool {
+	return e.Generation == 0 && !e.HasHomes && (kv.HasSlots(name) || (strings.HasPrefix(name, "redis-") && kv.Grouped(name)))
+}
 
 // RedisBucket returns the bucket that a Redis database uses, given the buckets that exist.
 // Releases have used different suffixes, so it tries them from oldest to newest and returns the first name that

@@ -173,6 +173,16 @@ func (t Table) EnableHomes(name string) Table {
 	return t.withEntry(name, e)
 }
 
+// MarkLeaderless sets [Entry.LeaderlessUntil] in a bucket that has just got homes. hasChange is true if the bucket's latest
+// change has turned them on, and false after [Table.EnableHomes].
+func (t Table) MarkLeaderless(name string, hasChange bool) Table {
+	e, _ := t.Get(name)
+	if e.LeaderlessUntil, e.Migrated = e.Last.At, nil; !hasChange {
+		e.LeaderlessUntil = max(e.Last.At, e.MigratedAt) + 1 // the change is no earlier, so its own mark replaces this one
+	}
+	return t.withEntry(name, e)
+}
+
 // NOrDefault returns the bucket's replication factor, or defaultN if the bucket sets none.
 func (p Properties) NOrDefault(defaultN int) int {
 	if p.N == 0 {
@@ -216,7 +226,7 @@ func (t Table) MarkMigrated(name string, as Entry, by kv.NodeID, members []kv.No
 		e.Migrated = slices.Insert(slices.Clone(e.Migrated), at, by)
 	}
 	if !slices.ContainsFunc(members, func(id kv.NodeID) bool { return !slices.Contains(e.Migrated, id) }) {
-		e.MigratedAt, e.Migrated = e.Last.At, nil
+		e.MigratedAt, e.Migrated = max(e.Last.At, e.LeaderlessUntil), nil
 		e = e.normalizeUses()
 	}
 	return t.withEntry(name, e)

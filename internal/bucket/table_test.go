@@ -246,7 +246,7 @@ func randomStep(t *rapid.T, tables []Table, i int) Table {
 	now := begin.Add(time.Duration(rapid.IntRange(0, 5).Draw(t, "time")) * time.Millisecond)
 	id := kv.NodeID(i%2 + 1) // two nodes share an ID, as if a disk was copied, so their change stamps can collide
 	next, err := tables[i], error(nil)
-	switch rapid.IntRange(0, 5).Draw(t, "what") {
+	switch rapid.IntRange(0, 7).Draw(t, "what") {
 	case 0:
 		next, err = next.Delete(name, 3, id, now)
 	case 1:
@@ -254,6 +254,11 @@ func randomStep(t *rapid.T, tables []Table, i int) Table {
 		next = next.MarkMigrated(name, as, id, []kv.NodeID{1, 2}[:rapid.IntRange(1, 2).Draw(t, "members")])
 	case 2:
 		next = next.Merge(tables[rapid.IntRange(0, 2).Draw(t, "from")])
+	case 3:
+		next = next.EnableHomes(name).MarkLeaderless(name, false)
+	case 4:
+		next, err = next.Put(name, Change{Home: true, KeepPolicy: true, DefaultN: 3}, id, now)
+		next = next.MarkLeaderless(name, true)
 	default:
 		next, err = next.Put(name, Change{
 			Properties: Properties{N: rapid.IntRange(0, 5).Draw(t, "n"), W: rapid.SampledFrom([]string{"", "all"}).Draw(t, "w")},

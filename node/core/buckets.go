@@ -2,10 +2,12 @@ package core
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/internal/tablesync/syncer"
 	"github.com/starling-kv/starling/kv"
@@ -46,6 +48,12 @@ func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 			Message: "this node does not know bucket " + name + ": create it with starling bucket set " + name + " --home",
 		}
 	}
+	if e.AwaitsChange() {
+		return e, &kv.Error{
+			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+			Message: "this node has not received the new properties of bucket " + name + " yet: use another node, or try again in a moment",
+		}
+	}
 	if e.HasHomes {
 		return e, c.checkNoSkippedRelease()
 	}
@@ -77,7 +85,24 @@ func (b homedBuckets) HasHomes(name string) bool {
 // EnableHomes marks the bucket as linearizable in the bucket table, so that one replica (the home) orders
 // each key's writes.
 func (b homedBuckets) EnableHomes(name string) error {
-	return b.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) { return t.EnableHomes(name), nil })
+	defer b.migrator.Wake()
+	return b.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) {
+		return b.markLeaderless(t, t.EnableHomes(name), name, false), nil
+	})
+}
+
+// mayHaveWeakWrites reports whether a bucket has no homes, and may hold acknowledged writes that a majority of its replicas lack.
+func (c *Core) mayHaveWeakWrites(t bucket.Table, name string) bool {
+	e, _ := t.Get(name)
+	return !e.HasHomes && (!e.IsReserved(name) || c.smallN.HasBucket(name)) // release 0.8 accepted any write in a reserved bucket
+}
+
+// markLeaderless returns next, with [bucket.Table.MarkLeaderless] applied if the step from old turns homes on and needs the mark.
+func (c *Core) markLeaderless(old, next bucket.Table, name string, hasChange bool) bucket.Table {
+	if e, _ := next.Get(name); e.HasHomes && c.mayHaveWeakWrites(old, name) && c.OldestRelease() >= release.V09 {
+		return next.MarkLeaderless(name, hasChange)
+	}
+	return next
 }
 
 // Buckets returns the node's current table of buckets and their properties.
@@ -100,16 +125,43 @@ func (b bucketAdmin) Put(ctx context.Context, name string, c bucket.Change) (unr
 			return nil, err
 		}
 	}
+	if err := b.checkMembers(ctx, name, c); err != nil {
+		return nil, err
+	}
 	unreached, err = b.updateTable(ctx, func(t bucket.Table) (bucket.Table, error) {
 		if err := b.checkSupport(t, name, c); err != nil {
 			return t, err
 		}
-		return t.Put(name, c, b.id, b.world.Now())
+		next, err := t.Put(name, c, b.id, b.world.Now())
+		return b.markLeaderless(t, next, name, true), err
 	})
 	if err == nil && len(unreached) == 0 && c.AwaitMigration {
 		b.migrator.AwaitHomes(ctx, name)
 	}
 	return unreached, err
+}
+
+// checkMembers refuses to turn homes on unless they can read every acknowledged write. It also refuses to create a reserved
+// bucket without homes while a member is unreachable, because that member may be creating it with homes.
+func (b bucketAdmin) checkMembers(ctx context.Context, name string, c bucket.Change) error {
+	needsAll := func() bool {
+		if c.Home {
+			return b.mayHaveWeakWrites(b.Buckets(), name)
+		}
+		e, _ := b.Buckets().Get(name)
+		return e.IsReserved(name)
+	}
+	if err := b.checkJoined(); err != nil || !needsAll() {
+		return err
+	}
+	err := b.migrator.CheckMembers(ctx, name)
+	switch {
+	case err == nil || !needsAll(): // the check has merged the other members' tables
+		return nil
+	case c.Home:
+		return fmt.Errorf("%w: turning homes on could discard acknowledged writes, because %w", bucket.ErrRefused, err)
+	}
+	return fmt.Errorf("%w: a Redis client of another member could be creating it with homes, and %w", bucket.ErrRefused, err)
 }
 
 // checkSupport refuses properties that the releases or zones of the members do not allow.

@@ -382,6 +382,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Log: c.world.Log.Named("coordinator"), Sessions: sessionAdapter{c}, HasPledged: c.hasPledged, OldestRelease: c.OldestRelease,
 		SmallN: c.smallN, CountLocalKeys: c.replica.CountKeys, CheckDefaultN: c.opts.CheckDefaultN, FindLinkMode: c.findLinkMode,
 		Space: spaceChecker{c}, LastLossTime: c.ledger.LastLossTime, CommitTime: c.store.CommitTime, MaxHedgeDelay: c.opts.MaxHedgeDelay,
+		FenceBucket: func(ctx context.Context, name string) error { return c.migrator.FenceBucket(ctx, name) },
 	}, wholekey.Runner{Next: atomicbatch.Runner{Next: c.opts.Runner}})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.connectProtocols()
@@ -398,6 +399,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Scripts: localScripts{c.opts.Scripts}, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
 		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus, SmallN: c.smallN.NewSyncer().Told,
+		HasFallbackRecords: func(name string) (bool, error) { return migration.HasFallbackRecords(c.store, name) },
 	})
 	if err := c.store.ScanDamagedLeaves(c.repairs.exchanger.ScheduleCheck); err != nil {
 		return err

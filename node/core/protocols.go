@@ -9,6 +9,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket/smalln/tracker"
 	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/internal/reap/pledge/keeper"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -69,6 +70,13 @@ func (a protocolAdapter) AwaitCommits(ctx context.Context) error { return a.repl
 
 func (a protocolAdapter) FetchHomeEpochs(ctx context.Context, source kv.NodeID, partitions []uint16) error {
 	return a.fetchHomeEpochs(ctx, source, partitions)
+}
+
+func (a protocolAdapter) HasFallbackRecords(ctx context.Context, at kv.NodeID, name string) (bool, error) {
+	if a.OldestRelease() < release.V09 {
+		return false, nil
+	}
+	return a.client.HasFallbackRecords(ctx, at, name)
 }
 
 func (a protocolAdapter) SyncSmallN(

@@ -240,6 +240,7 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 	}
 	if s.Buckets != nil {
 		m[methodBuckets] = newHandler(s, s.maintenanceSlots, decodeBuckets, withRequestOnly(s.Buckets))
+		m[methodHasFallback] = newHandler(s, s.maintenanceSlots, decodeBucketName, s.serveHasFallback)
 		m[methodSuspendZones] = newHandler(s, nil, decodeNumbers, s.serveSuspendZones)
 	}
 	if s.SmallN != nil { // a write may be waiting, so the request does not compete with other maintenance

@@ -61,7 +61,7 @@ var errNoHome = message.MarkNotRun(errors.New("the bucket is linearizable, and t
 // number, or 0 if the sender is not a leader.
 func (r *Replica) checkHomeEpoch(slot kv.Slot, epoch uint64) error {
 	if epoch == 0 {
-		if r.homeBuckets != nil && slot.Target == 0 && r.homeBuckets.HasHomes(slot.Key.Bucket) {
+		if r.hasHomes(slot.Key.Bucket) { // also as a fallback node, where no home would find the write
 			return errNoHome
 		}
 		return nil

@@ -62,6 +62,9 @@ type Config struct {
 	CheckClock func() error
 	// CheckDefaultN returns an error while other nodes contradict Defaults.N. It must not block, and may be nil.
 	CheckDefaultN func() error
+	// FenceBucket returns nil once no member accepts writes to a bucket without a home, or holds any as a fallback node. It is
+	// called only for a bucket with [bucket.Entry.LeaderlessUntil].
+	FenceBucket func(ctx context.Context, name string) error
 	// FindLinkMode returns the mode of a bucket's links. It must not block, and may be nil.
 	FindLinkMode func(name string) bucket.LinkMode
 	// RoundTrip returns the network's round-trip time to a node, and must not block. If it is nil, all nodes are nearby.

@@ -95,6 +95,8 @@ type homeRequest struct {
 	deposed  bool // a replica has refused a write because it knows a newer leader
 	large    bool // the request is a large atomic change: see [homeRequest.markLarge]
 	readsAll bool // read all replicas instead of a quorum; set while searching for increments that were applied twice
+	// readsAnyN makes quorum reads need every node that may store the key: see [homeRequest.readLeaderlessCopies].
+	readsAnyN bool
 	// journal is the ID of the journal that the request has read, and in which its own writes need no room.
 	journal uint32
 
@@ -294,8 +296,8 @@ func (hr *homeRequest) readQuorum(ctx context.Context, query *message.ItemQuery)
 }
 
 func (hr *homeRequest) quorumRequest(query *message.ItemQuery) read.Request {
-	q := read.Request{Key: hr.key, Need: quorum.Quorum, Epoch: hr.epoch, ItemQuery: query}
-	if hr.readsAll {
+	q := read.Request{Key: hr.key, Need: quorum.Quorum, Epoch: hr.epoch, ItemQuery: query, AnyN: hr.readsAnyN}
+	if hr.readsAll || hr.readsAnyN {
 		q.Need = quorum.All
 	}
 	return q

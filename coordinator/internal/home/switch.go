@@ -9,13 +9,45 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file keeps a retried write from being applied twice while a bucket switches from leaderless to
-// linearizable. A leaderless increment or script stores a receipt, a hidden record that marks its write id as
+// This file keeps writes from being lost, and retried ones from being applied twice, while a bucket switches from leaderless
+// to linearizable. A leaderless increment or script stores a receipt, a hidden record that marks its write id as
 // applied. A repair may copy the data without the receipt, so a quorum read can miss the receipt of an
 // applied write. See "Turning homes on" in DESIGN.md.
+
+// mayMissLeaderlessWrites reports whether a quorum may lack writes that were acknowledged before the bucket had homes.
+func (hr *homeRequest) mayMissLeaderlessWrites() bool {
+	b, err := hr.sq.pool.BucketOf(hr.key)
+	return err != nil || b.LeaderlessUntil != 0
+}
+
+// readLeaderlessCopies reads the key's record and the checksums of its items from every node that may store the key, whatever
+// n it was written with. hr.readsAnyN must be set. A quorum would lose writes until the bucket's migration has ended:
+//
+//  1. One node acknowledges a write with w=1, and becomes unreachable.
+//  2. The first home reads the other replicas, and writes the key.
+//  3. The node returns. The home's version outranks its record as a whole.
+func (hr *homeRequest) readLeaderlessCopies(ctx context.Context) (read.Result, error) {
+	if err := hr.sq.pool.FenceBucket(ctx, hr.key.Bucket); err != nil {
+		return read.Result{}, newSwitchError(err.Error())
+	}
+	found, err := hr.tryAllReplicas(ctx, &message.ItemQuery{Counts: message.ItemKinds})
+	if err == nil && found.Tally.Progress() != quorum.Reached {
+		err = newSwitchError(hr.pl.DescribeTally(found.Tally) + "; start those nodes, or remove them if they are lost")
+	}
+	return found, err
+}
+
+// newSwitchError refuses a request in a way that keeps its sender from failing over. Any other home would refuse it too.
+func newSwitchError(reason string) error {
+	return message.WithCause(message.ErrBusyHome, &kv.Error{
+		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+		Message: "homes are being turned on for the bucket, so the key must first be read from all nodes that may store it: " + reason,
+	})
+}
 
 // switchTime bounds how long a node may go on coordinating leaderless writes after a bucket was made
 // linearizable.
@@ -142,13 +174,20 @@ func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Re
 // bucket became linearizable, and left a receipt on some replica. checkReceipts returns an error if it finds
 // that receipt.
 //
-// It reads all replicas if the request began before every node knew that the bucket was linearizable. For
-// later requests it reads only a quorum. Otherwise most retries would fail, since their usual cause is a
+// It reads all replicas if the request began before every node knew that the bucket was linearizable, and the
+// migration has yet to copy the receipts. Otherwise it reads only a quorum, because the usual cause of a retry is a
 // stopped replica.
 func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) error {
-	err := hr.checkNoReceipts(ctx, in.ReceiptItems(), hr.isNearSwitch(in.AtHome.ReplyID))
+	err := hr.checkNoReceipts(ctx, in.ReceiptItems(), hr.isNearSwitch(in.AtHome.ReplyID) && !hr.hasMigrated())
 	in.AtHome.ReceiptsChecked = err == nil
 	return err
+}
+
+// hasMigrated reports whether all replicas have every record from before the bucket had homes. While release 0.8 runs, a node
+// that has only heard of the homes has no mark of that in its table, and its entry may describe an earlier migration.
+func (hr *homeRequest) hasMigrated() bool {
+	b, err := hr.sq.pool.BucketOf(hr.key)
+	return err == nil && b.HasMigratedToHomes() && hr.sq.pool.OldestRelease() >= release.V09
 }
 
 // checkNoRunUnderLease keeps a script from running twice while its bucket becomes linearizable. It returns

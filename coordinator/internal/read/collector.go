@@ -81,6 +81,9 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	if q.ItemQuery != nil {
 		q.ItemQuery.Clock, q.ItemQuery.ByHome = rd.pool.Clock.Now(), q.LocalOnly
 	}
+	if q.AnyN {
+		p = quorum.NewPartitionPlan(p.View, p.Partition, kv.MaxN)
+	}
 	locality := rd.pool.Locality(p.View)
 	var owners []kv.NodeID
 	if q.LocalOnly {

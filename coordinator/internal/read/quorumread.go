@@ -34,6 +34,8 @@ type Request struct {
 	Timeout   func(ctx context.Context, roundTrip time.Duration) time.Duration
 	WithHints bool               // also read the records that fallback nodes keep for other replicas
 	ItemQuery *message.ItemQuery // set members, hash fields and the like to read along with the key's record, or nil
+	// AnyN makes the read use the replicas for the largest possible n, instead of those in its plan.
+	AnyN bool
 	// CountSelf, if set to this node's id, counts this node toward the quorum without reading from it. The
 	// caller must then merge in the local record itself.
 	CountSelf kv.NodeID

@@ -195,6 +195,10 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 	if p.Options, err = wr.pool.ResolveOptions(p.Key, p.Options); err != nil {
 		return p, b, err
 	}
+	if b.IsReserved(p.Key.Bucket) && (p.AllowsMinority() || p.W.ByZone() || (p.N != wr.pool.Defaults.N && !p.AnyN)) {
+		return p, b, message.BadRequest("bucket %s is reserved for a Redis database, so a write needs a majority of the default n replicas: "+
+			"use w=quorum without n or sloppy, or first create the bucket with starling bucket set", p.Key.Bucket)
+	}
 	for n := 1; p.AnyN && n < p.N; n++ { // the read before a write ignores r, but needs a quorum for each factor
 		p.Factors |= bucket.FactorsOf(n)
 	}

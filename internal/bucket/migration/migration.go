@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"go.uber.org/zap"
@@ -48,6 +49,9 @@ type Node interface {
 	// PendingView also includes the proposed next layout.
 	PendingView() ring.View
 	Alive(id kv.NodeID) bool
+	IsGone(id kv.NodeID) bool
+	// HasFallbackRecords calls [HasFallbackRecords] at another node.
+	HasFallbackRecords(ctx context.Context, at kv.NodeID, name string) (bool, error)
 	Repair(ctx context.Context, sel antientropy.Selection, progress func(antientropy.Progress)) error
 	// FetchHomeEpochs raises this node's epochs to those that source knows.
 	FetchHomeEpochs(ctx context.Context, source kv.NodeID, partitions []uint16) error
@@ -55,6 +59,8 @@ type Node interface {
 
 // Store reads this node's records.
 type Store interface {
+	FallbackStore
+
 	CountBelow(partition uint16, n uint8) uint64
 	ScanLeaves(partition uint16, first, last uint8, after kv.Key, visit func(kv.Key, kv.Record, uint64) error) error
 }
@@ -74,11 +80,13 @@ type Replica interface {
 // all writes with the old n have finished. It then raises the n in its local records, and runs anti-entropy
 // on the bucket to copy them to every replica.
 //
-// Turning homes on runs the same migration. A home reads only a majority of the bucket's n replicas, so it could miss a
-// value that was written with w=1 or a smaller n. Its next write of that key would then discard the value.
+// Turning homes on runs the same migration. A majority of the bucket's n replicas can lack a value that was written with
+// w=1 or another n, and a home's write of that key would discard the value. Until the migration ends, a home therefore
+// reads every node that may have the key.
 type Migrator struct {
 	cfg    Config
 	wakeup chan struct{}
+	fenced sync.Map // the names for which [Migrator.FenceBucket] has succeeded
 
 	announced map[string]announcement // by bucket name, the latest change of replication factor that has reached all nodes
 	attempted map[string]bucket.Stamp // by bucket name, the latest change for which a migration to homes has been tried
@@ -113,7 +121,7 @@ func New(c Config) *Migrator {
 func (m *Migrator) Wake() { notify.Set(m.wakeup) }
 
 // Run migrates buckets periodically until ctx is done. A migration to homes starts as soon as the bucket table changes,
-// because no additional quorum protects its data meanwhile.
+// because homes need all members meanwhile.
 func (m *Migrator) Run(ctx context.Context) {
 	interval := min(syncer.Interval, m.drainPeriod())
 	for next := time.Now().Add(interval); m.awaitWork(ctx, next) == nil; {
@@ -187,6 +195,11 @@ func (m *Migrator) advanceBucket(ctx context.Context, name string) error {
 
 // prepareBucket reports whether this node may migrate its records of a bucket now.
 func (m *Migrator) prepareBucket(ctx context.Context, name string, e bucket.Entry) (ready bool, err error) {
+	if e.LeaderlessUntil != 0 {
+		if err := m.FenceBucket(ctx, name); err != nil {
+			return false, err
+		}
+	}
 	if e.IsMigratingToHomes() {
 		// While a member is down, one attempt serves the others, and further ones would only repeat its work.
 		isDown := func(o ring.Member) bool { return o.ID != m.cfg.Self && !m.cfg.Node.Alive(o.ID) }

@@ -136,7 +136,7 @@ func printBucket(p *base.Page, b client.Bucket) {
 		p.Linef("n is changing: requests need a quorum for n=%s until the data is migrated on %s",
 			strings.Join(all, " and n="), strings.Join(b.NPending, ", "))
 	} else if len(b.NPending) > 0 {
-		p.Linef("migrating to homes: requests can miss earlier writes with w=1 or a smaller n until the data is migrated on %s",
+		p.Linef("migrating to homes: keep all members up until the data is migrated on %s",
 			strings.Join(b.NPending, ", "))
 	}
 	if len(b.Unheard) > 0 {
