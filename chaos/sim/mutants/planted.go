@@ -62,6 +62,7 @@ func bugs() []plantedBug {
 		matchBugs(), batchBugs(), transitionBugs(), lostVoteBugs(), overwriteBugs(), largeValueBugs(), availabilityBugs(), markerBugs(),
 		cycleBugs(), hidingBugs(), loneWriteBugs(), decisionBugs(), hedgingBugs(),
 		earlyIDBugs(), ledgerBugs(), erasureBugs(),
+		operationBugs(),
 		spaceBugs(), quotaBugs(), linkSetupBugs(),
 		slotBugs(), slowReplicaBugs(),
 		trackingBugs(),
