@@ -8,6 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -32,7 +33,9 @@ func TestWriteDoesNotReviveExpiredItems(t *testing.T) {
 						n := w.nodes[0]
 						w.mustChange(n, set(item("milk"), ""))
 						if byValue {
+							w.setOldestRelease(release.V08) // the TTLs of later releases leave the items
 							n.mustPut(Put{Key: key, Value: []byte("old"), TTL: time.Second})
+							w.setOldestRelease(release.Current)
 						} else {
 							w.mustChange(n, Op{Verb: VerbExpire, Ends: w.now().UnixMilli() + 1000})
 						}
@@ -193,5 +196,16 @@ func TestSlowProcedureKeepsItsExpiry(t *testing.T) {
 		if err != nil || got.Items[0].Exists {
 			t.Errorf("got %+v, %v; want the field to have expired", got.Items, err)
 		}
+	})
+}
+
+func TestExpiryOverridesTTLOfSameMillisecond(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		n := w.owners(key)[0]
+		w.sleep(time.Second)
+		n.mustPut(Put{Key: key, Value: []byte("v"), TTL: time.Second})
+		w.mustChange(n, Op{Verb: VerbExpire})
+		w.sleep(2 * time.Second)
+		n.checkRead("v")
 	})
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/dev/trials"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -394,7 +395,7 @@ func expireDuringProcedure(t *testing.T, want string, wantRuns int, more ...Op) 
 			if !own.Shows(0) {
 				op = Op{Verb: VerbSet, Value: []byte("100")}
 			}
-			return nil, tx.Mutate(ctx, append([]Op{op}, more...), ReadSet{Expiry: own.End()})
+			return nil, tx.Mutate(ctx, append([]Op{op}, more...), ReadSet{Expiry: own.ValueEnd()})
 		}
 		n := w.owners(cart)[0]
 		mustMutate(t, n, Op{Verb: VerbSet, Value: []byte("5"), Ends: n.pool.Clock.EndAfter(200 * time.Millisecond)})
@@ -816,7 +817,7 @@ func TestCommandInDoubtIsRetried(t *testing.T) {
 	})
 }
 
-// A key's items expire with its latest value. They stay gone although an older sibling keeps the key alive.
+// A key's items expire with a latest value of release 0.8. They stay gone although an older sibling keeps the key alive.
 func TestExpiredItemsStayGoneBesideSibling(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
 		w.createBucket(bucket.Change{Policy: bucket.Siblings, Home: true})
@@ -831,7 +832,9 @@ func TestExpiredItemsStayGoneBesideSibling(t *testing.T) {
 		if _, err := n.Coordinator.Mutate(w.t.Context(), Mutation{Key: key, Ops: []Op{member}}); err != nil {
 			t.Fatal(err)
 		}
+		w.setOldestRelease(release.V08)
 		put("brief", time.Second)
+		w.setOldestRelease(release.Current)
 		w.sleep(2 * time.Second)
 		put("new", 0)
 		if count, err := n.Coordinator.Count(w.t.Context(), Options{}, key, kv.ItemSet); count != 0 || err != nil {

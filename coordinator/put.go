@@ -7,6 +7,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/home"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -75,6 +76,9 @@ func (c *Coordinator) Mutate(ctx context.Context, e Mutation) (MutationResult, e
 	done, err := c.applyMutation(ctx, e)
 	return c.finishMutation(ctx, e, done, err)
 }
+
+// MarksTTL reports whether the TTL of a new value ends only that value. It is false while a node runs release 0.8.
+func (c *Coordinator) MarksTTL() bool { return c.pool.OldestRelease() >= release.V09 }
 
 // applyMutation is like [Coordinator.Mutate], but does not clear the expiry of a key that has become empty. It
 // appends the internal operations, which change records that clients cannot name.

@@ -13,7 +13,7 @@ import (
 
 // When a key expires, its value and all its collection items expire with it. Nothing is written at that time.
 // Readers detect the expiry from the key's own record (see [Record.Over]). The next write of that record
-// removes the expired data, and so makes the expiry irreversible (see [Record.Conclude]).
+// removes the expired data, and so makes the expiry irreversible (see [Record.Conclude]). For the TTL of a value, see valuettl.go.
 
 // isGone reports whether v is hidden by a concurrent overwrite, or has expired together with its whole key. The key
 // last expired at the time passed as since, or at the time that r has stored (Notes.Cut), whichever is later.
@@ -26,12 +26,13 @@ import (
 //   - Normally, the value is gone if its TTL had run out when the key expired.
 //   - If a client has set an expiry on the whole key, the value is also gone if its TTL had run out when the
 //     client did so. The key's expiry overrides any TTL that was still running.
+//   - A value that ends alone is left to [Record.WithoutEnded], which also removes what depends on it.
 func (r Record) isGone(v *Version, since HLC) bool {
 	s := &v.Value
 	if since = max(since, r.Notes.getCut()); s.Stamp < since || s.Kind != KindValue {
 		return s.Stamp < since
 	}
-	return (s.Expires != 0 && max(since, r.Told()) >= Instant(s.Expires)) || r.isHidden(v, since)
+	return (s.Expires != 0 && max(since, r.Told()) >= Instant(s.Expires) && !r.EndsAlone(s)) || r.isHidden(v, since)
 }
 
 // Told returns when the key was first given an expiry, or 0 if it has none. For example, if a client sends
@@ -140,21 +141,22 @@ func (r Record) Emptied(by Author) (Record, vclock.Dot) {
 	return by.putSibling(r.Conclude(by.Stamp).Replace(isExpiryOrDelete), Sibling{Kind: KindTombstone})
 }
 
-// CarryExpiry returns next, the result of deleting values from old, with the expiry of old. A key may expire through the
-// TTL of its value, which must then become an expiry of the whole key, or the items and increments would stay forever.
+// CarryExpiry returns next, the result of deleting values from old, with the expiry of old. That may depend on a deleted
+// value, if release 0.8 has written it or if it has postponed an explicit expiry. The items would then stay forever, or
+// expire too early. Increments that outlast their initial value keep its TTL too, unless that would end the key's items.
 //
 // It adds no expiry that would cut short a remaining value, or undo an earlier expiry that has passed.
-func (by Author) CarryExpiry(old, next Record) Record {
+func (by Author) CarryExpiry(old, next Record, hasItems bool) Record {
 	explicit, end := old.findExpiries()
+	if !hasItems && end == 0 {
+		end = old.ValueEnd()
+	}
 	_, hasValue := next.Latest(0)
 	if end == 0 || next.End() == end || (explicit != end && (explicit != 0 || hasValue)) {
 		return next
 	}
 	by.Stamp = min(by.Stamp, Instant(end)-1) // an expiry must be older than its time, to be removed with the data
-	s := newExpirySibling(end, by.Stamp)
-	s.Meta = defaultMark // like a default, it yields to a concurrent value with a longer TTL
-	next, _ = by.putSibling(next, s)
-	return next
+	return by.putImpliedExpiry(next, end, by.Stamp)
 }
 
 // ClearExpiries is [Record.Emptied] for only the expiries that seen covers. It follows a removal that has set an
@@ -193,7 +195,7 @@ func (r Record) Removes() bool {
 func isExpiryOrDelete(v Version) bool { return v.Value.Kind == KindEnd || isDelete(&v.Value) }
 
 // End returns the time at which the key expires, in Unix milliseconds, or 0 for never. That is its explicit expiry (see
-// [Record.ExplicitEnd]). If none was set, the key expires with its visible value.
+// [Record.ExplicitEnd]). If none was set, a value of release 0.8 makes the key expire with it. See also [Record.ValueEnd].
 //
 // A put that cannot confirm that an explicit expiry has passed leaves it in the record. If that put has a TTL, the key
 // expires twice, and End returns the second time.
@@ -231,28 +233,36 @@ func (r Record) NextEnd(cutoff HLC) (next int64) {
 
 // findExpiries decides when the key expires. It returns the results of [Record.ExplicitEnd] and [Record.End].
 func (r Record) findExpiries() (explicit, last int64) {
-	var end int64
-	var set HLC
-	for i := range r.Live {
-		s := &r.Live[i].Value
-		if s.Kind != KindEnd || r.isGone(&r.Live[i], 0) || r.isOverruled(s) {
-			continue
-		}
-		if s.Expires == 0 {
-			return 0, 0
-		}
-		// A client may shorten the TTL of an older value on purpose. The bucket's default must not: its writer has missed the value.
-		if end = max(end, s.Expires); !slices.Equal(s.Meta, defaultMark) {
-			set = max(set, s.Stamp)
-		}
-	}
+	end, set := r.findSetEnd()
 	if end != 0 {
 		end = r.extendedEnd(end, set)
+	} else if set != 0 {
+		return 0, 0
 	}
-	if v, ok := r.primaryValue(Instant(end)); ok {
+	if v, ok := r.primaryValue(Instant(end)); ok && !r.isMarked(&v.Value) {
 		return end, max(end, v.Value.Expires)
 	}
 	return end, end
+}
+
+// findSetEnd returns the latest time among the expiries of the whole key, or 0 for none or never. set is when a client last
+// set one, or 0 if none has.
+func (r Record) findSetEnd() (end int64, set HLC) {
+	isNever := false
+	for i := range r.Live {
+		s := &r.Live[i].Value
+		if s.Kind != KindEnd || s.Stamp < r.Notes.getCut() || r.isOverruled(s) {
+			continue
+		}
+		// A client may shorten the TTL of an older value on purpose. The bucket's default must not: its writer has missed the value.
+		if end, isNever = max(end, s.Expires), isNever || s.Expires == 0; !slices.Equal(s.Meta, defaultMark) {
+			set = max(set, s.Stamp)
+		}
+	}
+	if isNever {
+		return 0, set
+	}
+	return end, set
 }
 
 // isOverruled reports whether the expiry s was set without reading a majority, and must not extend an earlier one that
@@ -269,7 +279,7 @@ func (r Record) isOverruled(s *Sibling) bool {
 		o := &v.Value
 		// A later value may come from a put that has seen s and kept it, which an overwrite never does.
 		isMissed := (o.Kind == KindValue && (o.Stamp < s.Stamp || r.isFlagged(v.Dot))) || (o.Kind == KindEnd && !isMinorityDefault(o))
-		return isMissed && o.Expires != 0 && o.Expires < s.Expires && o.Stamp >= r.Notes.getCut()
+		return isMissed && !r.isMarked(o) && o.Expires != 0 && o.Expires < s.Expires && o.Stamp >= r.Notes.getCut()
 	})
 }
 
@@ -325,8 +335,8 @@ func (r Record) extendedEnd(end int64, set HLC) int64 {
 }
 
 // Overridden reports whether an expiry is set for the whole key and has not passed yet. Such an expiry takes
-// precedence over the TTLs of the key's values. Values that are written after it has passed follow their own
-// TTLs.
+// precedence over the TTLs of the key's values, except for those that end alone. Values that are written after it has
+// passed follow their own TTLs.
 func (r Record) Overridden(now time.Time) bool {
 	if r.Told() == 0 {
 		return false
@@ -345,7 +355,7 @@ func (r Record) Over(now HLC) HLC {
 	return max(r.findExplicitOver(explicit, now), r.Notes.advanceCut(last, now))
 }
 
-// ExplicitOver is like [Record.Over], but ignores the TTL of the key's value, which that value's siblings outlive.
+// ExplicitOver is like [Record.Over], but ignores the TTL of a value of release 0.8, which that value's siblings outlive.
 func (r Record) ExplicitOver(now HLC) HLC { return r.findExplicitOver(r.ExplicitEnd(), now) }
 
 func (r Record) findExplicitOver(explicit int64, now HLC) HLC {
@@ -370,9 +380,9 @@ func (n *Notes) advanceCut(end int64, now HLC) HLC {
 	return n.getCut()
 }
 
-// HasUnrecordedExpiry reports whether the key has expired by the time now, and no write has called
-// [Record.Conclude] since. A write that removes the expired siblings without that call revives the key's items.
-func (r Record) HasUnrecordedExpiry(now HLC) bool { return r.Over(now) > r.Notes.getCut() }
+// HasUnrecordedExpiry reports whether the key or one of its values has expired by the time now, and no write has called
+// [Author.Lives] since. A write that removes the expired siblings without that call revives the key's items or increments.
+func (r Record) HasUnrecordedExpiry(now HLC) bool { return r.LastExpiry(now) > r.Notes.getCut() }
 
 // cutoffAt returns what a reader needs to tell which siblings of r have expired:
 //

@@ -92,8 +92,10 @@ type Author struct {
 	Home bool
 	// KeepsID makes even the first attempt at a removal store its write id if it finds nothing to remove.
 	KeepsID bool
-	// KeepsExpiry makes the removal of a key's value leave the expiry of the whole key.
+	// KeepsExpiry makes a write that removes or replaces a key's value leave the expiry of the whole key.
 	KeepsExpiry bool
+	// MarksTTL makes the TTL of a new value end only that value: see [Record.WithValueTTL].
+	MarksTTL bool
 	// Reach says which replicas the write has read.
 	Reach Reach
 
@@ -166,7 +168,8 @@ func (by Author) Lives(at Item, r Record) Record {
 	if at.Kind != 0 {
 		return r.Before(by.Over)
 	}
-	// Siblings have their own TTLs. While one of them is visible, the key has not expired as a whole.
+	r = r.WithoutEnded(!by.Siblings, by.Stamp)
+	// Siblings of release 0.8 have their own TTLs too. While one of them is visible, the key has not expired as a whole.
 	if by.Siblings && r.HasUnrecordedExpiry(by.Stamp) {
 		r = r.ConcludeExplicit(by.Stamp)
 		if visible, _ := r.Visible(by.Stamp.Time()); len(visible) > 0 && r.HasUnrecordedExpiry(by.Stamp) {
@@ -204,18 +207,19 @@ func (r Record) cutItems(since HLC) Record {
 
 // Limit applies the bucket's default TTL to a key. It sets an expiry if ops wrote data and the key has no
 // expiry yet, so the TTL runs from the key's first write. Call it after applying ops, and pass the key's
-// record, not a collection item's.
+// record, not a collection item's. A value with a TTL needs no expiry of the key, and keeps its TTL if the key gets one.
 func (by Author) Limit(own Record, ops []Op) Record {
 	writes := func(op Op) bool { return op.Verb == VerbSet || op.Verb == VerbAdd }
 	if by.TTL == 0 || !slices.ContainsFunc(ops, writes) {
 		return own
 	}
-	if r := by.Lives(Item{}, own); r.Told() == 0 && r.End() == 0 {
+	writesItem := func(op Op) bool { return writes(op) && op.Item.Kind != 0 }
+	if r := by.Lives(Item{}, own); r.Told() == 0 && r.End() == 0 && (r.ValueEnd() == 0 || slices.ContainsFunc(ops, writesItem)) {
 		mark := defaultMark
-		if by.Home { // a home misses no value
+		if by.Home && !r.hasMarked() { // a home misses no value
 			mark = nil
 		}
-		own, _ = r.putExpiry(by.defaultExpiry(), mark, by)
+		own, _ = r.putExpiry(max(by.defaultExpiry(), r.findLastMarkedEnd()), mark, by)
 	}
 	return own
 }
@@ -253,11 +257,7 @@ func (by Author) replaceAll(op *Op, r Record) Record {
 	s := Sibling{Kind: KindTombstone, Checksum: Checksum(nil)}
 	if op.Verb == VerbSet {
 		s = ValueOf(op.Value)
-		s.Expires, s.ContentType, s.Meta = op.Ends, op.ContentType, op.Meta
-		// A value's TTL would extend an expiry that a minority has missed, so [Author.Limit] applies the default instead.
-		if op.Item.Kind == 0 && op.Ends == 0 && by.TTL > 0 && by.Reach != ReachMinority {
-			s.Expires = by.defaultExpiry()
-		}
+		s.Expires, s.ContentType, s.Meta = by.ChooseEnd(op), op.ContentType, op.Meta
 	}
 	s.N, s.Stamp, s.WriteID = by.N, by.Stamp, by.WriteID
 	// A sum of increments would be added to the new value. One that has grown since the first attempt may also
@@ -269,8 +269,19 @@ func (by Author) replaceAll(op *Op, r Record) Record {
 		}
 		return !by.Late(v) || splits && v.Value.Kind == KindTotal
 	}))
-	r, _ = r.Put(s, nil, by.Session, by.Mint, by.Forget)
+	if r, _ = r.Put(s, nil, by.Session, by.Mint, by.Forget); s.Expires != 0 && by.MarksTTL {
+		r = r.WithValueTTL(by.Stamp)
+	}
 	return r
+}
+
+// ChooseEnd returns when the value that the [VerbSet] op writes expires, or 0 if it has no TTL.
+func (by Author) ChooseEnd(op *Op) int64 {
+	// A value's TTL would extend an expiry that a minority has missed, so [Author.Limit] applies the default instead.
+	if op.Item.Kind == 0 && op.Ends == 0 && by.TTL > 0 && by.Reach != ReachMinority {
+		return by.defaultExpiry()
+	}
+	return op.Ends
 }
 
 // addByReplacing adds op.Amount to the current number and stores the sum as a value that replaces all
@@ -290,11 +301,11 @@ func (by Author) addByReplacing(op *Op, r Record) (next Record, sum Number, err 
 		return r, sum, ErrNumberRange
 	}
 	set := Op{Verb: VerbSet, Item: op.Item, NameTail: op.NameTail, Value: []byte(sum.String())}
-	if last, found := r.Latest(0); found {
-		set.ContentType, set.Meta = last.Value.ContentType, last.Value.Meta
-	}
-	if op.Item.Kind == 0 {
-		set.Ends = r.End()
+	last, _ := r.Latest(0)
+	set.ContentType, set.Meta = last.Value.ContentType, last.Value.Meta
+	// The sum expires in the same way as the old number: alone, with the key, or by a TTL that applies to the key.
+	if by.KeepsExpiry, by.MarksTTL = true, r.EndsAlone(&last.Value); by.MarksTTL || r.Told() == 0 || r.End() == last.Value.Expires {
+		set.Ends = last.Value.Expires
 	}
 	return by.replaceAll(&set, r), sum, nil
 }

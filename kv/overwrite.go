@@ -59,11 +59,11 @@ func isFlagMarker(c vclock.Clock, d vclock.Dot) bool {
 	return d.IsMarker() && c.Counter(d.Actor^flagMask) != 0
 }
 
-// ClockSize returns the number of entries in the version vector, without the markers that hold flags.
+// ClockSize returns the number of entries in the version vector, without the markers that hold flags or mark TTLs.
 func (r Record) ClockSize() int {
 	n := len(r.Clock)
 	for _, d := range r.Clock {
-		if isFlagMarker(r.Clock, d) {
+		if d.Actor == valueTTLs || isFlagMarker(r.Clock, d) {
 			n--
 		}
 	}

@@ -82,6 +82,9 @@ func (r Record) foldClock(totals []vclock.Actor) vclock.Clock {
 	if len(r.IDs) > 0 || !r.LastAnswered().IsZero() { // the latest retry may be as recent as they are
 		needed = append(needed, clientRetries, nodeRetries, earlyRetries, keptRetries, restorable)
 	}
+	if r.hasMarked() {
+		needed = append(needed, valueTTLs)
+	}
 	slices.Sort(needed)
 	clock := make(vclock.Clock, 0, len(needed))
 	for _, d := range r.Clock {

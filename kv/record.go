@@ -276,7 +276,7 @@ func (r Record) Visible(now time.Time) (values []Version, deleted bool) {
 		case isDelete(&v.Value):
 			deleted = true
 		case v.Value.Kind != KindValue:
-		case r.isGone(&v, since) || !overridden && v.Value.Expired(now):
+		case r.isGone(&v, since) || v.Value.Expired(now) && (!overridden || r.EndsAlone(&v.Value)):
 		case slices.ContainsFunc(values, func(w Version) bool { return sameWrite(v, w) }):
 		default:
 			values = append(values, v)

@@ -15,8 +15,8 @@ type View struct {
 	// Cutoff is when the key last expired. Collection items that were written earlier are gone.
 	Cutoff HLC
 
-	record Record    // the record, with the expiries of retried writes aligned
-	stored []Version // the siblings before that alignment
+	record Record    // the record without the values that have ended, and with the expiries of retried writes aligned
+	stored []Version // the siblings before those changes
 	latest int       // the index in record.Live of the value that wins by timestamp, or -1 if it is not visible
 	lww    bool
 	now    time.Time
@@ -34,6 +34,7 @@ func (r Record) View(lww bool, now time.Time) View {
 		r.Live = alignExpiries(r.Live)
 		since = r.Over(at)
 	}
+	r = r.WithoutEnded(lww, at)
 	v.record, v.latest = r, r.findLatest(since)
 	if v.latest >= 0 && r.Live[v.latest].Value.Expired(now) && !r.Overridden(now) {
 		v.latest = -1
@@ -56,11 +57,13 @@ func (v View) Values() []Version {
 			values = slices.Clone(values)
 		}
 		for i := range values {
-			values[i].Value.Expires = v.record.ExplicitEnd()
+			if !v.record.EndsAlone(&values[i].Value) {
+				values[i].Value.Expires = v.record.ExplicitEnd()
+			}
 		}
 	}
 	if isCounter {
-		return append([]Version{counterVersion(total, v.record)}, values...)
+		return append([]Version{counterVersion(total, v.record, v.ValueExpiry())}, values...)
 	}
 	return values
 }
@@ -78,8 +81,8 @@ func (v View) Count() int {
 }
 
 // Single returns the value for a client that cannot receive siblings. latest is the stored value that wins by timestamp,
-// if any. If the record holds a counter, total is its text, and replaces the data of latest. Once the latest value has
-// expired, Single overlooks older siblings.
+// if any. If the record holds a counter, total is its text, and replaces the data of latest. Once a latest value of
+// release 0.8 has expired, Single overlooks older siblings.
 func (v View) Single() (latest Version, total []byte, ok bool) {
 	if v.latest >= 0 {
 		latest, ok = v.record.Live[v.latest], true
@@ -103,6 +106,20 @@ func (v View) Expiry() int64 {
 		return end
 	}
 	return r.NextEnd(v.Cutoff)
+}
+
+// ValueExpiry returns when the result of [View.Single] will expire. That is [View.Expiry], unless the value ends alone.
+func (v View) ValueExpiry() int64 {
+	at := v.latest
+	if at >= 0 && !v.lww && v.record.HasCounterOrExpiry() {
+		if base, isCounter := v.record.findBaseValue(v.Cutoff); isCounter {
+			at = base
+		}
+	}
+	if at >= 0 && v.record.EndsAlone(&v.record.Live[at].Value) {
+		return v.record.Live[at].Value.Expires
+	}
+	return v.Expiry()
 }
 
 // selectValues returns the counter's total, if there is one, and the stored values that are visible besides it.
@@ -166,10 +183,10 @@ func (r Record) HasCounterOrExpiry() bool {
 
 // counterVersion wraps a counter's total n in a synthetic [Version], so that it can be returned like any
 // other value.
-func counterVersion(n Number, r Record) Version {
+func counterVersion(n Number, r Record, expires int64) Version {
 	text := []byte(n.String())
 	v := Version{Value: Sibling{
-		Kind: KindValue, N: r.NMax, Stamp: r.LatestStamp(), Expires: r.End(), ContentType: typeNumber,
+		Kind: KindValue, N: r.NMax, Stamp: r.LatestStamp(), Expires: expires, ContentType: typeNumber,
 		Length: uint64(len(text)), Checksum: Checksum(text), Inline: text,
 	}}
 	// Make up a dot (version) for the counter, because ETags are derived from dots. Hash the total and the

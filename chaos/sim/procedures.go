@@ -47,7 +47,7 @@ func takeNumber(ctx context.Context, t *coordinator.Txn) ([]byte, error) {
 	number := strconv.AppendInt(nil, int64(last)+1, 10)
 	t.Replies = [][]byte{number}
 	return number, t.Mutate(ctx, []coordinator.Op{{Verb: coordinator.VerbSet, Value: number}},
-		coordinator.ReadSet{Expiry: got.Own.End(), Stamps: []kv.HLC{own.Stamp}})
+		coordinator.ReadSet{Expiry: got.Own.ValueEnd(), Stamps: []kv.HLC{own.Stamp}})
 }
 
 func (a *attempt) buildProcedureRequest() func(*coordinator.Coordinator) result {

@@ -10,7 +10,9 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/transport"
 )
 
 // The scenes in this file delete the value of a key that expires. Its last replica coordinates the delete.
@@ -31,7 +33,20 @@ func (s *overwriteScene) expectField(want bool) {
 	}))
 }
 
-// putExpiring stores a number on all replicas, with its own TTL or with an expiry of the whole key.
+// runBesideRelease08 calls do while the replicas believe that one of them runs release 0.8. The TTL of a value that do writes
+// thus applies to the whole key.
+func (s *renewalScene) runBesideRelease08(do func()) {
+	announce := func(n release.Number) {
+		for i, m := range s.replicas {
+			m.process.NoteRelease(transport.Hello{Node: s.replicas[(i+1)%len(s.replicas)].id, Release: n})
+		}
+	}
+	announce(release.V08)
+	defer announce(release.Current)
+	do()
+}
+
+// putExpiring stores a number on all replicas, with a TTL of release 0.8 or with an expiry of the whole key.
 func (s *overwriteScene) putExpiring(isExplicit bool) {
 	s.t.Helper()
 	ops := []coordinator.Op{{Verb: coordinator.VerbSet, Value: []byte("7"), Ends: time.Now().Add(renewalTTL).UnixMilli()}}
@@ -39,7 +54,7 @@ func (s *overwriteScene) putExpiring(isExplicit bool) {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: ops[0].Ends})
 		ops[0].Ends = 0
 	}
-	s.must(s.mutate(0, quorum.All, ops...))
+	s.runBesideRelease08(func() { s.must(s.mutate(0, quorum.All, ops...)) })
 	s.wait(stepGap)
 }
 

@@ -21,7 +21,9 @@ func (s *renewalScene) expireUnconfirmed(ttl time.Duration) {
 
 func (s *renewalScene) putSloppily(ttl time.Duration) {
 	s.t.Helper()
-	s.must(s.put(0, coordinator.Put{Options: coordinator.Options{Sloppy: true}, Value: []byte("7"), TTL: ttl}))
+	s.runBesideRelease08(func() {
+		s.must(s.put(0, coordinator.Put{Options: coordinator.Options{Sloppy: true}, Value: []byte("7"), TTL: ttl}))
+	})
 }
 
 // expectExpiringKey checks whether queries and listings find the key, with its value, its expiry and its first field.
@@ -47,7 +49,7 @@ func (s *renewalScene) expectExpiringKey(want bool) {
 	}))
 }
 
-// A value's TTL applies to the whole key, although its put has left an older expiry in the record.
+// The TTL of a value of release 0.8 applies to the whole key, although its put has left an older expiry in the record.
 func TestTTLAfterUnconfirmedExpiry(t *testing.T) {
 	for _, policy := range []bucket.Policy{bucket.Siblings, bucket.LWW} {
 		for _, ttl := range []time.Duration{time.Second, -time.Second} { // a delayed request stores an expiry that has passed

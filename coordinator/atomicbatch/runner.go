@@ -126,16 +126,30 @@ func (c *commit) writeKeys(ctx context.Context, requests []Request, body []byte)
 		}
 		if r.Verb != Check {
 			own, ops := state.Own.Conclude(state.Now), []kv.Op{r.toOp(c.txn.Options.At, len(got.Values) > 0)}
-			if r.Verb == Delete && len(state.Kinds) > 0 && (own.End() != 0 || own.Told() != 0) { // the collections keep their expiry
-				ops = append(ops, kv.Op{Verb: kv.VerbExpire, Ends: own.End()})
+			if len(state.Kinds) > 0 && (own.End() != 0 || own.Told() != 0) {
+				ops = keepExpiry(ops[0], own.End(), &state)
 			}
-			changes = append(changes, coordinator.Change{Key: r.Key, Ops: ops, Expiry: own.End()})
+			changes = append(changes, coordinator.Change{Key: r.Key, Ops: ops, Expiry: own.ValueEnd()})
 		}
 	}
 	if len(failed) == 0 {
 		c.changes = append(c.changes, changes...)
 	}
 	return encodeVerdict(body, failed), nil
+}
+
+// keepExpiry returns op, and what lets the key's collections keep the expiry end. Only a value without a TTL removes that.
+func keepExpiry(op kv.Op, end int64, state *coordinator.KeyState) []kv.Op {
+	if op.Verb == kv.VerbSet {
+		op.Ends = kv.Author{Stamp: state.Now, TTL: state.TTL}.ChooseEnd(&op)
+		if op.Ends == 0 || !state.MarksTTL {
+			return []kv.Op{op}
+		}
+	}
+	if end != 0 {
+		end = max(end, op.Ends)
+	}
+	return []kv.Op{op, {Verb: kv.VerbExpire, Ends: end}}
 }
 
 func (r *Request) toOp(now kv.HLC, hasValue bool) kv.Op {

@@ -202,6 +202,7 @@ func (buf *WriteBuffer) open(ctx context.Context, key kv.Key) error {
 	buf.author = kv.Author{
 		Stamp: got.Now, Session: math.MaxUint64, Mint: func() vclock.Actor { return 1 }, TTL: got.TTL, Home: got.AtHome,
 	}
+	buf.author.MarksTTL = got.MarksTTL
 	buf.author.Over = got.Own.Over(buf.author.Stamp)
 	own := buf.author.Lives(kv.Item{}, got.Own)
 	buf.opened, buf.own = true, item{stored: own, current: own}
@@ -352,7 +353,7 @@ func (buf *WriteBuffer) Commit(ctx context.Context) error {
 // collectOps converts the buffered writes to operations. For each operation, readSet holds the timestamp that
 // the item had when it was read. The commit compares these timestamps to detect conflicts.
 func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) {
-	readSet.Expiry = buf.own.stored.End()
+	readSet.Expiry = buf.own.stored.ValueEnd()
 	for _, kind := range itemKinds {
 		ops = slices.Grow(ops, buf.kinds[kind].changed)
 	}
@@ -373,8 +374,8 @@ func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) 
 	if !buf.own.isUnchanged() {
 		add(&buf.own, buf.own.op)
 	}
-	if buf.expiryOp.Verb != 0 && (buf.own.op.Verb != 0 || buf.own.current.End() != readSet.Expiry || buf.author.TTL != 0 ||
-		buf.expiryChanged) {
+	isChanged := buf.own.current.End() != buf.own.stored.End() || buf.own.current.ValueEnd() != readSet.Expiry
+	if buf.expiryOp.Verb != 0 && (buf.own.op.Verb != 0 || isChanged || buf.author.TTL != 0 || buf.expiryChanged) {
 		add(&buf.own, buf.expiryOp)
 	}
 	// Clear the set-if-absent flag if there are several operations. A flagged operation is rolled back if it

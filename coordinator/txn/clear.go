@@ -106,7 +106,7 @@ func (buf *WriteBuffer) clearByTombstones(ctx context.Context, kinds []kv.ItemKi
 
 // removeValue removes the key's values. The collections that remain keep their expiry.
 func (buf *WriteBuffer) removeValue(ctx context.Context) error {
-	expiry, isExempt := buf.own.current.End(), buf.isExemptFromTTL()
+	expiry, isExempt := buf.own.current.End(), buf.author.TTL != 0 && buf.own.current.Told() != 0
 	if _, err := buf.applyOp(&buf.own, &kv.Op{Verb: kv.VerbRemove, Force: true}); err != nil {
 		return err
 	}
@@ -224,7 +224,7 @@ func (buf *WriteBuffer) copyOtherKinds(ctx context.Context, kinds []kv.ItemKind)
 		if err != nil {
 			return nil, err
 		}
-		ops = append(ops, kv.Op{Verb: kv.VerbSet, Value: e.Data, ContentType: e.ContentType, Meta: e.Meta})
+		ops = append(ops, kv.Op{Verb: kv.VerbSet, Value: e.Data, ContentType: e.ContentType, Meta: e.Meta, Ends: buf.own.current.ValueEnd()})
 	}
 	if len(ops) > 0 {
 		ops = append(ops, kv.Op{Verb: kv.VerbExpire, Ends: buf.own.current.End()})

@@ -21,7 +21,7 @@ func (buf *WriteBuffer) Query(ctx context.Context, q coordinator.Query) (got coo
 	if got.Own, got.OmittedBytes, err = buf.readValue(ctx, q.NoValues); err != nil {
 		return got, err
 	}
-	got.Expiry, got.IsExemptFromTTL = buf.own.current.End(), buf.isExemptFromTTL()
+	got.Expiry, got.KeyExpiry, got.IsExemptFromTTL = buf.own.current.ValueEnd(), buf.own.current.End(), buf.isExemptFromTTL()
 	buf.usedOpenState = buf.usedOpenState || len(q.Items)+len(q.Ranges) == 0
 	for _, at := range q.Items {
 		i, err := buf.loadItem(ctx, at)

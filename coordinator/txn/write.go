@@ -29,7 +29,12 @@ func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (don
 		}
 	}
 	expiry, before, removes := buf.expiryOp, len(buf.journal), false
+	keyExpiry, setsTTL := buf.findKeyExpiry(), false
 	for i := range m.Ops {
+		if op := &m.Ops[i]; op.Verb == kv.VerbExpire && setsTTL && buf.author.MarksTTL { // the value keeps its TTL, as at a replica
+			keyExpiry, done.Ops = *op, append(done.Ops, kv.OpDone{Was: true})
+			continue
+		}
 		at, err := buf.loadItem(ctx, m.Ops[i].Item)
 		if err != nil {
 			return done, err
@@ -42,6 +47,10 @@ func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (don
 		}
 		done.Ops = append(done.Ops, one)
 		removes = removes || m.Ops[i].Verb == kv.VerbRemove || m.Ops[i].Verb == kv.VerbSettle
+		setsTTL = setsTTL || (m.Ops[i].Verb == kv.VerbSet && m.Ops[i].Ends != 0)
+	}
+	if err := buf.keepKeyExpiry(ctx, keyExpiry); err != nil {
+		return done, err
 	}
 	// Apply the bucket's default TTL to the key. Skip this step entirely if there is none, because its undo
 	// entry alone would make the key count as changed.
@@ -56,6 +65,42 @@ func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (don
 		err = buf.clearExpiryIfEmpty(ctx)
 	}
 	return done, err
+}
+
+// findKeyExpiry returns the operation that sets the present expiry of the key's collections, or none if they have none.
+func (buf *WriteBuffer) findKeyExpiry() kv.Op {
+	if own := &buf.own.current; own.End() != 0 || own.Told() != 0 {
+		return kv.Op{Verb: kv.VerbExpire, Ends: own.End()}
+	}
+	return kv.Op{}
+}
+
+// keepKeyExpiry makes the commit set the expiry of the key's collections again after a value with a TTL. That value replaces
+// the expiry, but its TTL does not apply to them. old is the result of findKeyExpiry from before the value was written.
+func (buf *WriteBuffer) keepKeyExpiry(ctx context.Context, old kv.Op) error {
+	own := &buf.own
+	if !buf.author.MarksTTL || own.op.Verb != kv.VerbSet || buf.expiryOp.Verb != 0 || own.current.ValueEnd() == 0 {
+		return nil
+	}
+	if own.current.Told() != 0 {
+		old = buf.findKeyExpiry()
+	}
+	if old.Verb == 0 {
+		return nil
+	}
+	kinds, err := buf.visibleKinds(ctx)
+	if err != nil || !slices.ContainsFunc(kinds, func(kind kv.ItemKind) bool { return kind != 0 }) {
+		return err
+	}
+	buf.saveForUndo(own)
+	if own.op.Ends = own.current.ValueEnd(); old.Ends != 0 {
+		old.Ends = max(old.Ends, own.op.Ends)
+	}
+	if own.current.Told() == 0 {
+		own.current, _ = own.current.Expire(old.Ends, buf.author)
+	}
+	buf.expiryOp = old
+	return nil
 }
 
 // saveForUndo appends the current state of an item to the undo log.
@@ -117,14 +162,18 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 	if isExpired && (!op.Exclusive || !it.exists()) {
 		op = &kv.Op{Verb: kv.VerbRemove}
 	}
-	next, done, err := buf.author.Apply(buf.key, op, it.current)
+	by := buf.author
+	if op.Verb == kv.VerbExpire { // an expiry overrides only the TTL of an earlier value, and all buffered writes share one time
+		by.Stamp++
+	}
+	next, done, err := by.Apply(buf.key, op, it.current)
 	if err != nil {
 		return done, err
 	}
 	buf.saveForUndo(it)
 	it.adjustCounts(-1)
 	defer it.adjustCounts(1)
-	if it == &buf.own && buf.author.Home && next.End() != it.current.End() {
+	if it == &buf.own && buf.author.Home && (next.End() != it.current.End() || next.ValueEnd() != it.current.ValueEnd()) {
 		buf.expiryChanged = true
 	}
 	it.current = next
@@ -174,14 +223,14 @@ func (buf *WriteBuffer) foldSum(it *item, op *kv.Op, sum kv.Number) {
 	if it != &buf.own {
 		return
 	}
-	if it.op.Ends, buf.expiryOp = it.current.End(), (kv.Op{}); buf.isExemptFromTTL() {
+	if it.op.Ends, buf.expiryOp = it.current.ValueEnd(), (kv.Op{}); buf.isExemptFromTTL() {
 		buf.expiryOp = kv.Op{Verb: kv.VerbExpire}
 	}
 }
 
 // isExemptFromTTL reports whether the key's bucket has a default TTL, which a client has turned off for this key.
 func (buf *WriteBuffer) isExemptFromTTL() bool {
-	return buf.author.TTL != 0 && buf.own.current.Told() != 0 && buf.own.current.End() == 0
+	return buf.author.TTL != 0 && buf.own.current.Told() != 0 && buf.own.current.ValueEnd() == 0
 }
 
 // isRedundantAdd reports whether op can be skipped because it adds a member that the set already has. That is
@@ -197,9 +246,10 @@ func (buf *WriteBuffer) isRedundantAdd(it *item, op *kv.Op) bool {
 // The exception is removing the expiry in a bucket with a default TTL. That needs its own operation, because
 // a write without an expiry would get the default TTL.
 func (buf *WriteBuffer) setExpiry(op *kv.Op) {
-	if buf.own.op.Verb == kv.VerbSet && op.Verb == kv.VerbExpire && (op.Ends != 0 || buf.author.TTL == 0) {
-		buf.own.op.Ends, buf.expiryOp = op.Ends, kv.Op{}
+	if buf.expiryOp = *op; buf.own.op.Verb != kv.VerbSet || op.Verb != kv.VerbExpire {
 		return
 	}
-	buf.expiryOp = *op
+	if buf.own.op.Ends = op.Ends; op.Ends != 0 || buf.author.TTL == 0 {
+		buf.expiryOp = kv.Op{}
+	}
 }

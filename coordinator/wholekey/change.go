@@ -54,7 +54,7 @@ func (c *Change) estimateBytes() int {
 
 // dropExpired removes the data that has expired by now.
 func (c *Change) dropExpired(now int64) {
-	if hasPassed(c.To.expiry(), now) {
+	if hasPassed(c.To.ItemExpiry, now) {
 		c.To.Items, c.To.ItemExpiry, c.IsPatch = nil, 0, false
 	}
 	c.To.Values = slices.DeleteFunc(slices.Clone(c.To.Values), func(v kv.Op) bool { return hasPassed(v.Ends, now) })

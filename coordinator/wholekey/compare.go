@@ -67,7 +67,7 @@ func (c *comparison) readItems(ctx context.Context, kind kv.ItemKind) error {
 		if err != nil {
 			return err
 		}
-		c.present.ItemExpiry = got.Expiry
+		c.present.ItemExpiry = got.KeyExpiry
 		for _, e := range got.Pages[0].Items {
 			op := kv.Op{Item: kv.Item{Kind: kind, Name: e.Name}, Value: e.Data}
 			if c.itemSum += hashOp(&op, 0); c.needsItems() {
@@ -115,7 +115,7 @@ func (c *comparison) listOps() (items, own []kv.Op) {
 	}
 	items = c.items.listOps()
 	replacesValues := c.rewrites || !equalValues(c.present.Values, c.To.Values)
-	if len(items) == 0 && !replacesValues && c.present.expiry() == c.To.expiry() {
+	if len(items) == 0 && !replacesValues && c.findPresentExpiry() == c.findWantedExpiry() {
 		return nil, nil
 	}
 	return items, c.listOwnOps(replacesValues)
@@ -125,20 +125,50 @@ func (c *comparison) listOps() (items, own []kv.Op) {
 func (c *comparison) listOwnOps(replacesValues bool) (ops []kv.Op) {
 	// Force also removes a sibling that has outlived the newest value, and an exemption from the default TTL.
 	removal := kv.Op{Verb: kv.VerbRemove, Force: len(c.present.Values) > 0 || (c.hasTTL && c.itemSum != 0)}
-	expiry := c.present.expiry()
+	expiry := c.findPresentExpiry()
+	// An expiry overrides the TTLs of older values, so it must be written together with them.
+	hasTwoExpiries := c.wantsItems() && slices.ContainsFunc(c.To.Values, isValueWithTTL)
+	replacesValues = replacesValues || (hasTwoExpiries && (c.itemSum == 0 || c.needsExpiry(expiry)))
 	switch {
 	case !c.To.Exists() && !c.IsPatch:
 		return []kv.Op{removal}
 	case !replacesValues:
 	case len(c.To.Values) == 0:
 		ops, expiry = append(ops, removal), 0
+	case hasTwoExpiries:
+		return []kv.Op{c.To.Values[0], expireAt(c.findWantedExpiry())}
 	default:
 		ops, expiry = append(ops, c.To.Values[0]), c.To.Values[0].Ends
 	}
 	if len(c.To.Values) <= 1 && c.needsExpiry(expiry) {
-		ops = append(ops, expireAt(c.To.expiry()))
+		ops = append(ops, expireAt(c.findWantedExpiry()))
 	}
 	return ops
+}
+
+// wantsItems reports whether the key has items after the change.
+func (c *comparison) wantsItems() bool {
+	return len(c.To.Items) > 0 || (c.IsPatch && (c.itemSum != 0 || c.To.ItemExpiry != 0))
+}
+
+// findPresentExpiry is [Contents.expiry] for the key before the change.
+func (c *comparison) findPresentExpiry() int64 {
+	if c.itemSum != 0 {
+		return c.present.ItemExpiry
+	}
+	return c.present.expiry()
+}
+
+// findWantedExpiry is [Contents.expiry] for the key after the change.
+func (c *comparison) findWantedExpiry() int64 {
+	isLasting := func(v kv.Op) bool { return v.Ends == 0 }
+	switch {
+	case !c.wantsItems():
+		return c.To.expiry()
+	case len(c.To.Values) > 1 && slices.ContainsFunc(c.To.Values, isLasting): // in data of release 0.8, a sibling can outlive the items
+		return 0
+	}
+	return c.To.ItemExpiry
 }
 
 // needsExpiry reports whether a key with the given expiry needs an explicit one. An explicit "never" keeps this write and
@@ -147,7 +177,7 @@ func (c *comparison) needsExpiry(expiry int64) bool {
 	if c.isLinked {
 		return false
 	}
-	return expiry != c.To.expiry() || (expiry == 0 && c.hasTTL)
+	return expiry != c.findWantedExpiry() || (expiry == 0 && c.hasTTL)
 }
 
 func expireAt(expiry int64) kv.Op { return kv.Op{Verb: kv.VerbExpire, Ends: expiry} }

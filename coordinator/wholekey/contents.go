@@ -30,16 +30,16 @@ type Contents struct {
 	// Values holds the value, or all siblings with the oldest first. Each has its own expiry. A counter is its total.
 	Values []kv.Op
 	Items  []kv.Op
-	// ItemExpiry is when a key without values expires, in Unix milliseconds, or 0 for never. Other keys expire with their
-	// newest value.
+	// ItemExpiry is when the items expire, in Unix milliseconds, or 0 for never.
 	ItemExpiry int64
 }
 
 // Exists reports whether the key has any data.
 func (c Contents) Exists() bool { return len(c.Values)+len(c.Items) > 0 }
 
+// expiry returns when the items expire, or the newest value if there are none.
 func (c Contents) expiry() int64 {
-	if n := len(c.Values); n > 0 {
+	if n := len(c.Values); n > 0 && len(c.Items) == 0 {
 		return c.Values[n-1].Ends
 	}
 	return c.ItemExpiry
@@ -60,7 +60,7 @@ func (c Contents) Digest() uint64 {
 func (c Contents) digestWith(items uint64) uint64 {
 	sum := items
 	if items != 0 {
-		sum += hashOp(&kv.Op{Ends: c.expiry()}, 0)
+		sum += hashOp(&kv.Op{Ends: c.ItemExpiry}, 0)
 	}
 	for i := range c.Values {
 		sum += hashOp(&c.Values[i], i+1)
@@ -93,13 +93,15 @@ func ConvertValues(values []coordinator.Value) (ops []kv.Op) {
 	return ops
 }
 
+func isValueWithTTL(op kv.Op) bool { return op.Verb == kv.VerbSet && op.Item.Kind == 0 && op.Ends != 0 }
+
 func haveSameExpiry(values []kv.Op) bool {
 	return !slices.ContainsFunc(values, func(v kv.Op) bool { return v.Ends != values[0].Ends })
 }
 
 // FindFeatures returns the features that a bucket needs to hold the contents.
 func (c Contents) FindFeatures() bucket.Features {
-	return bucket.FindFeatures(c.Values) | bucket.FindFeatures(c.Items) | bucket.KeyExpiry.If(len(c.Items) > 0 && c.expiry() != 0)
+	return bucket.FindFeatures(c.Values) | bucket.FindFeatures(c.Items) | bucket.KeyExpiry.If(len(c.Items) > 0 && c.ItemExpiry != 0)
 }
 
 // CheckFits returns an error if the named bucket cannot hold the contents. A write of several steps would otherwise fail

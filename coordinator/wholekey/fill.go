@@ -1,6 +1,7 @@
 package wholekey
 
 import (
+	"cmp"
 	"context"
 	"slices"
 
@@ -66,7 +67,7 @@ func (w Writer) Fill(ctx context.Context, t Target, p Part) (wrote bool, err err
 	}
 	// A very large value must be its mutation's only operation, so its exemption from the default TTL follows separately.
 	var ending, afterward []kv.Op
-	if last.Ends == 0 && !p.IsUnfinished {
+	if (last.Ends == 0 || len(p.Items) > 0) && !p.IsUnfinished {
 		if ending = w.listExpiryOps(t, p.expiry()); last.Size() > coordinator.MaxMutationBytes {
 			ending, afterward = nil, ending
 		}
@@ -88,12 +89,12 @@ func (w Writer) Fill(ctx context.Context, t Target, p Part) (wrote bool, err err
 // the data that the key was seen to hold.
 func (w Writer) CreateValue(ctx context.Context, t Target, value kv.Op, kinds []kv.ItemKind) error {
 	m := coordinator.Mutation{Options: t.Options, Key: t.Key, Precondition: coordinator.PreconditionNoItems, NoDefaultTTL: t.NoDefaultTTL}
-	if slices.ContainsFunc(kinds, func(k kv.ItemKind) bool { return k != 0 }) { // the items expire with the value, so keep their expiry
+	if slices.ContainsFunc(kinds, func(k kv.ItemKind) bool { return k != 0 }) { // a value without a TTL would remove the expiry of the items
 		got, err := w.Store.Query(ctx, coordinator.Query{Options: t.Options, Key: t.Key, NoValues: true})
 		if err != nil {
 			return err
 		}
-		value.Ends, m.Precondition = got.Expiry, coordinator.PreconditionNone
+		value.Ends, m.Precondition = cmp.Or(value.Ends, got.KeyExpiry), coordinator.PreconditionNone
 	}
 	value.Exclusive = true
 	m.Ops = []kv.Op{value}

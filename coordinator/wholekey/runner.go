@@ -126,7 +126,7 @@ func (c *commit) addChange(ctx context.Context, change *Change, out *Outcome) (i
 	}
 	items, own := diff.listOps()
 	if ops := slices.Concat(cut, items, own); len(ops) > 0 {
-		c.changes = append(c.changes, coordinator.Change{Key: change.Key, Ops: ops, Expiry: state.Own.Conclude(state.Now).End()})
+		c.changes = append(c.changes, coordinator.Change{Key: change.Key, Ops: ops, Expiry: state.Own.Conclude(state.Now).ValueEnd()})
 	}
 	return true, nil
 }

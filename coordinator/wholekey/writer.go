@@ -181,8 +181,8 @@ func (w Writer) writeDifference(ctx context.Context, diff *comparison, marksPart
 		first, diff.present.Values = []kv.Op{unfinishedMark}, []kv.Op{unfinishedMark}
 		own, setsValue = diff.listOwnOps(true), len(diff.To.Values) > 0
 	// The old expiry must not remove items between two parts, and an interrupted write must not leave items without the new one.
-	case diff.present.expiry() != diff.To.expiry() && diff.To.Exists():
-		first = []kv.Op{expireAt(diff.To.expiry())}
+	case diff.needsFirstExpiry():
+		first = []kv.Op{expireAt(diff.findWantedExpiry())}
 	}
 	ops := slices.Concat(first, items, own)
 	if err := w.writeOps(ctx, diff.options, diff.Key, ops); err != nil || !setsValue {
@@ -191,10 +191,16 @@ func (w Writer) writeDifference(ctx context.Context, diff *comparison, marksPart
 	return true, w.addOtherSiblings(ctx, diff)
 }
 
+// needsFirstExpiry reports whether the key or its items have another expiry than the wanted one.
+func (c *comparison) needsFirstExpiry() bool {
+	wanted := c.findWantedExpiry()
+	return c.To.Exists() && (c.findPresentExpiry() != wanted || (c.wantsItems() && c.present.ItemExpiry != wanted))
+}
+
 // removeIfExpired removes the items of a key whose contents have expired while they were written. An expiry removes only
 // older items, so the later ones would stay forever.
 func (w Writer) removeIfExpired(ctx context.Context, key kv.Key, written Contents) error {
-	if !hasPassed(written.expiry(), w.Now()) {
+	if !hasPassed(written.ItemExpiry, w.Now()) {
 		return nil
 	}
 	return w.Replace(ctx, Target{Key: key}, Contents{Values: written.Values})
@@ -204,6 +210,10 @@ func (w Writer) removeIfExpired(ctx context.Context, key kv.Key, written Content
 func (w Writer) writeOps(ctx context.Context, o coordinator.Options, key kv.Key, ops []kv.Op) error {
 	for len(ops) > 0 {
 		n := message.CountFitting(key, ops)
+		if n < len(ops) && ops[n].Verb == kv.VerbExpire && isValueWithTTL(ops[n-1]) { // a later expiry would override the TTL
+			ops = slices.Clone(ops)
+			ops[n-1], ops[n] = ops[n], ops[n-1]
+		}
 		if _, err := w.Store.Mutate(ctx, coordinator.Mutation{Options: o, Key: key, Ops: ops[:n:n], NoDefaultTTL: true}); err != nil {
 			return err
 		}
@@ -221,7 +231,8 @@ func (w Writer) addOtherSiblings(ctx context.Context, diff *comparison) error {
 	if err := w.AddSiblings(ctx, Target{Options: o, Key: key, NoDefaultTTL: true}, values[1:]); err != nil {
 		return err
 	}
-	if expiry := values[0].Ends; haveSameExpiry(values) && diff.needsExpiry(0) { // this is exact, unlike the TTL of a put
+	// This is exact, unlike the TTL of a put.
+	if expiry := values[0].Ends; haveSameExpiry(values) && expiry == diff.findWantedExpiry() && diff.needsExpiry(0) {
 		return w.writeOps(ctx, o, key, []kv.Op{expireAt(expiry)})
 	}
 	return nil
@@ -267,8 +278,16 @@ func (w Writer) Extend(ctx context.Context, key kv.Key, part Contents) error {
 		if err != nil {
 			return err
 		}
-		// Values from an earlier part determine the key's expiry. Setting it again would override their own TTLs.
-		if !got.Own.Exists || (got.Expiry == 0 && part.ItemExpiry != 0) {
+		if got.Own.Exists && got.KeyExpiry != part.ItemExpiry { // the expiry would override the TTLs of an earlier part's values
+			present, err := w.Store.Get(ctx, coordinator.Get{Key: key})
+			if err != nil {
+				return err
+			}
+			if part.Values = ConvertValues(present.Values); slices.ContainsFunc(part.Values, isValueWithTTL) {
+				return w.Extend(ctx, key, part)
+			}
+		}
+		if !got.Own.Exists || got.KeyExpiry != part.ItemExpiry {
 			ops = append(slices.Clip(ops), expireAt(part.ItemExpiry))
 		}
 	}

@@ -53,7 +53,14 @@ type Item struct {
 	IsCounter bool
 	// Trims is set for a busy record, and then takes the place of Reaping and Digest.
 	Trims []Trim
+
+	// sparesItems says that Drop lists only siblings on which no collection item depends. It is not sent: see keepRecord.
+	sparesItems bool
 }
+
+// keepRecord is a [kv.Reaping.Cut] that hides nothing, but keeps the record and its clock for a later round. It is for
+// values that end alone (see [kv.Record.EndsAlone]), which may thus be removed while the key has items.
+const keepRecord kv.HLC = 1
 
 // isPlain reports whether the Item fits the older message encoding, which has no fields for collections or
 // counters.
@@ -65,6 +72,9 @@ func (it Item) isPlain() bool {
 // wait until the elements of the key's collections are gone. Otherwise deleted or expired elements would
 // become visible again.
 func (it Item) removesKeyState() bool {
+	if it.Cut == keepRecord {
+		return false
+	}
 	return it.Key.Kind == 0 && len(it.Trims) == 0 && !it.OnlyForgets && (len(it.Drop) > 0 || !it.Fold && len(it.Totals) == 0)
 }
 

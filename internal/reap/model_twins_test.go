@@ -43,6 +43,8 @@ type twins struct {
 	mostlyAdds bool
 	// noItems is set if the key has no collection items.
 	noItems bool
+	// marksTTL is set if a value's TTL ends only that value.
+	marksTTL bool
 }
 
 type operation int
@@ -71,7 +73,7 @@ func newTwins(t *testing.T, seed uint64, f flaw, views []ring.View) *model {
 	own := modelKey(0)
 	m.twins = &twins{
 		keys:    []kv.Key{own, own.Of(kv.ItemSet, "x"), own.Of(kv.ItemHash, "y")},
-		expires: m.oneIn(2), writesAll: m.oneIn(2), mostlyAdds: m.oneIn(2), noItems: m.oneIn(3),
+		expires: m.oneIn(2), writesAll: m.oneIn(2), mostlyAdds: m.oneIn(2), noItems: m.oneIn(3), marksTTL: seed%2 == 1,
 	}
 	return m
 }
@@ -108,7 +110,7 @@ type readResult struct {
 }
 
 func readRecord(r, own kv.Record, now kv.HLC) readResult {
-	n, ok, err := r.Number(own.Over(now))
+	n, ok, err := r.WithoutEnded(true, now).Number(own.Over(now))
 	if err != nil {
 		return readResult{end: -1}
 	}
@@ -200,7 +202,7 @@ func (n *modelNode) applyOp(d clientOp, again bool) {
 		{&at.record, &receiptCopy.record, new(n.slots[own].record)}, {&at.twin, &receiptCopy.twin, new(n.slots[own].twin)},
 	} {
 		n.minted = minted
-		by := kv.Author{N: 1, Stamp: stamp, Session: n.session, Mint: n.newActor}
+		by := kv.Author{N: 1, Stamp: stamp, Session: n.session, Mint: n.newActor, MarksTTL: n.twins.marksTTL}
 		d.applyTo(world.r, world.receiptCopy, *world.own, by, again)
 	}
 	n.logf("%d does %+v: %+v, or %+v", n.id, d, at.record, at.twin)
@@ -219,7 +221,7 @@ func (n *modelNode) applyOp(d clientOp, again bool) {
 func (d clientOp) applyTo(r, receiptCopy *kv.Record, own kv.Record, by kv.Author, again bool) {
 	old := *r
 	if d.key.Kind == 0 {
-		old = old.Conclude(by.Stamp)
+		old = old.WithoutEnded(true, by.Stamp).Conclude(by.Stamp)
 	} else {
 		old = old.Before(own.Over(by.Stamp))
 	}
@@ -240,7 +242,9 @@ func (d clientOp) applyTo(r, receiptCopy *kv.Record, own kv.Record, by kv.Author
 		s.Length, s.Checksum = uint64(len(s.Inline)), kv.Checksum(s.Inline)
 	}
 	old = old.Replace(func(v kv.Version) bool { return !again || v.Value.Stamp <= d.issued })
-	*r, _ = old.Put(s, nil, by.Session, by.Mint, time.Time{})
+	if *r, _ = old.Put(s, nil, by.Session, by.Mint, time.Time{}); s.Expires != 0 && by.MarksTTL {
+		*r = r.WithValueTTL(by.Stamp)
+	}
 }
 
 // replicate sends the member's record to the other members, or at random to fallback nodes.
@@ -373,6 +377,9 @@ func (n *modelNode) itemsOfTwins() (items []Item) {
 		it, ok := n.evaluateRecord(modelRules, s, now)
 		if !ok {
 			continue
+		}
+		if it.sparesItems && !n.twins.noItems {
+			it.Cut = keepRecord
 		}
 		if n.flaw == flawSlowClock {
 			it.Due = time.Time{}

@@ -71,7 +71,11 @@ type leafCandidates struct {
 // deduplicates an increment needs its counter.
 func (l *leafCandidates) noteItem(item kv.Key) {
 	if c := l.byKey[item.Own()]; c != nil && c.removesKeyState() {
-		c.blocked = true
+		if c.sparesItems {
+			c.Cut = keepRecord
+		} else {
+			c.blocked = true
+		}
 	}
 	if of, _, ok := item.Received(); ok && l.byKey[of] != nil {
 		l.byKey[of].blocked = true

@@ -77,14 +77,17 @@ func (u Rules) evaluate(s subject, now time.Time) (it Item, ok bool) {
 	}
 	l := u.lifetimeOf(s, now)
 	p, at, due, removable := l.planRemoval()
-	if ok = removable && !at.After(now); ok {
+	parts, partsDue, hasParts := l.planParts(now)
+	// The removal of the whole record would wait for the key's items, which a value that has ended alone need not do.
+	if ok = removable && !at.After(now) && !l.haveEndedAlone(parts.Drop); ok {
 		it.Reaping, it.Due = p, due
 		for i := range l.Live {
 			it.Drop = append(it.Drop, l.Live[i].Dot)
 		}
 	} else {
-		it.Reaping, it.Due, ok = l.planParts(now)
+		it.Reaping, it.Due, ok = parts, partsDue, hasParts
 	}
+	it.sparesItems = ok && l.mayCut() && it.Cut <= keepRecord && l.haveEndedAlone(it.Drop)
 	if ok && s.key.Kind != 0 && l.dependsOnOwn(it.Reaping) {
 		it.OwnDigest = digestOf(s.key.Own(), s.own)
 	}
@@ -161,7 +164,7 @@ func (u Rules) nextDue(s subject, now time.Time) (first time.Time) {
 func (l lifetime) expiresAsAWhole(now time.Time) bool {
 	isOnlyValue := l.isOwnRecord && len(l.Live) == 1
 	for i := range l.Live {
-		if end := l.expiresAt(&l.Live[i].Value); end.IsZero() || (end.After(now) && !isOnlyValue) {
+		if end := l.expiresAt(&l.Live[i]); end.IsZero() || (end.After(now) && !isOnlyValue) {
 			return false
 		}
 	}
@@ -172,7 +175,7 @@ func (l lifetime) expiresAsAWhole(now time.Time) bool {
 func (l lifetime) findFirstExpiry() (first time.Time) {
 	for i := range l.Live {
 		v := &l.Live[i].Value
-		first = earlierOf(first, l.expiresAt(v))
+		first = earlierOf(first, l.expiresAt(&l.Live[i]))
 		if l.keyExpiry != 0 && v.Stamp < kv.Instant(l.keyExpiry) {
 			first = earlierOf(first, time.UnixMilli(l.keyExpiry).Add(l.Skew))
 		}
@@ -210,9 +213,11 @@ type lifetime struct {
 	// the key's expiry overrides the TTLs of its individual values. A value that had already expired stays
 	// expired.
 	expirySetAt kv.HLC
-	// counterExpiry is when a counter's initial value expires by its own TTL, in Unix milliseconds, or 0. The
+	// counterExpiry is when a counter's initial value from release 0.8 expires by its own TTL, in Unix milliseconds, or 0. The
 	// increments expire with it, and would become visible again if only that value were removed.
 	counterExpiry int64
+	// ends is the result of [kv.Record.ListEnds] for a key's own record.
+	ends []int64
 	// isLinked is set if other clusters have copies of the record, which take no part in a round.
 	isLinked bool
 }
@@ -222,6 +227,7 @@ func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
 	l, own := lifetime{Rules: u, Record: s.record, isLinked: s.isLinked}, s.own
 	if s.key.Kind == 0 {
 		own, l.expirySetAt, l.isOwnRecord = s.record, s.record.Told(), true
+		l.ends = own.ListEnds(s.lastWriteWins)
 	}
 	if l.expirySetAt != 0 { // values that were written after this expiry are collected by their own TTLs once it is gone
 		l.cutoff, l.keyExpiry = own.ExplicitOver(toHLC(now.Add(u.Skew))), own.ExplicitEnd()
@@ -246,14 +252,31 @@ func toHLC(t time.Time) kv.HLC { return kv.Instant(t.UnixMilli()) }
 
 // expiresAt returns when a sibling has expired on every member's clock, through its own TTL or the key's. It
 // returns zero if neither applies.
-func (l lifetime) expiresAt(s *kv.Sibling) time.Time {
+func (l lifetime) expiresAt(v *kv.Version) time.Time {
+	s, own := &v.Value, earlierOf(l.valueExpiresAt(&v.Value), l.endsAloneAt(v.Dot))
 	if s.Stamp < l.cutoff {
-		return earlierOf(l.valueExpiresAt(s), l.cutoff.Time().Add(l.Skew))
+		return earlierOf(own, l.cutoff.Time().Add(l.Skew))
 	}
 	if s.Kind == kv.KindTotal && s.Stamp < kv.Instant(l.counterExpiry) {
 		return time.UnixMilli(l.counterExpiry).Add(l.Skew)
 	}
-	return l.valueExpiresAt(s)
+	return own
+}
+
+// endsAloneAt returns when a sibling has expired on every member's clock through a value that leaves the rest of the key. It
+// returns zero if there is no such value.
+func (l lifetime) endsAloneAt(dot vclock.Dot) time.Time {
+	for i, end := range l.ends {
+		if end != 0 && l.Live[i].Dot == dot {
+			return time.UnixMilli(end).Add(l.Skew)
+		}
+	}
+	return time.Time{}
+}
+
+// haveEndedAlone reports whether drop lists some siblings, and only those that expire without the rest of the key.
+func (l lifetime) haveEndedAlone(drop []vclock.Dot) bool {
+	return len(drop) > 0 && !slices.ContainsFunc(drop, func(dot vclock.Dot) bool { return l.endsAloneAt(dot).IsZero() })
 }
 
 // valueExpiresAt returns when a value's own TTL has run out on every member's clock, or zero if it has no TTL
@@ -290,7 +313,7 @@ func (l lifetime) agesOutAt(s *kv.Sibling) time.Time {
 func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 	for i := range l.Live {
 		s := &l.Live[i].Value
-		end, aged := l.expiresAt(s), l.agesOutAt(s)
+		end, aged := l.expiresAt(&l.Live[i]), l.agesOutAt(s)
 		first := earlierOf(end, aged)
 		if first.IsZero() {
 			return kv.Reaping{}, at, due, false
@@ -298,7 +321,11 @@ func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 		if at = laterOf(at, first); first.Equal(end) {
 			due = laterOf(due, end)
 		}
-		if l.mayCut() && s.Kind != kv.KindTombstone && !first.Equal(l.valueExpiresAt(s)) {
+		switch {
+		case !l.mayCut(), s.Kind == kv.KindTombstone, first.Equal(l.valueExpiresAt(s)):
+		case first.Equal(l.endsAloneAt(l.Live[i].Dot)): // in a copy that misses the round, the sibling could outlast the value
+			p.Cut = max(p.Cut, keepRecord)
+		default:
 			p.Cut = max(l.cutoff, l.LatestStamp()+1)
 		}
 	}
@@ -344,12 +371,12 @@ func (l lifetime) mayCut() bool { return l.isOwnRecord && !l.isLinked }
 // expired, because a missing attempt would make the write look overwritten.
 func (l lifetime) expiredSiblings(now time.Time) (drop []vclock.Dot, due time.Time) {
 	lives := func(v kv.Version) bool {
-		end := l.expiresAt(&v.Value)
+		end := l.expiresAt(&v)
 		return end.IsZero() || end.After(now)
 	}
 	for _, v := range l.Live {
 		if !slices.ContainsFunc(l.Live, func(w kv.Version) bool { return lives(w) && isSameWrite(v, w) }) {
-			drop, due = append(drop, v.Dot), laterOf(due, l.expiresAt(&v.Value))
+			drop, due = append(drop, v.Dot), laterOf(due, l.expiresAt(&v))
 		}
 	}
 	if len(drop) == len(l.Live) {

@@ -520,6 +520,25 @@ func TestExpiredCounterStaysExpired(t *testing.T) {
 	}
 }
 
+// The increments go together with the value that they add to, and a copy that misses the round does not bring them back.
+func TestIncrementsEndWithTheirValue(t *testing.T) {
+	set := func(actor vclock.Actor, at time.Time, ends int64, r kv.Record) kv.Record {
+		by := kv.Author{N: 3, Stamp: toHLC(at), Session: uint64(actor), Mint: func() vclock.Actor { return actor }, MarksTTL: true}
+		r, _, _ = by.Apply(ownKey, &kv.Op{Verb: kv.VerbSet, Value: []byte("1000"), Ends: ends}, r)
+		return r
+	}
+	by := kv.Author{N: 3, Stamp: toHLC(ago(time.Hour)), Session: 1}
+	old, _, err := set(1, ago(2*time.Hour), ago(time.Hour/2).UnixMilli(), kv.Record{}).Add(kv.Number{Whole: 1}, by)
+	it, ok := Rules{}.withDefaults().evaluate(subject{key: ownKey, record: old, lastWriteWins: true}, noon)
+	left := old.Reaped(it.Reaping)
+	if err != nil || !ok || len(left.Live) > 0 || left.Over(toHLC(noon)) > keepRecord {
+		t.Fatalf("%+v left %+v (%v), want no siblings and no expiry of the key", it, left, err)
+	}
+	if _, total, _ := set(2, noon, 0, left).Merge(old).View(true, noon).Single(); total != nil {
+		t.Errorf("a new value reads as the counter %s", total)
+	}
+}
+
 // Two values were written after an expiry that no write has confirmed. Only the later one has a TTL.
 func TestSiblingOutlivesUnconfirmedExpiry(t *testing.T) {
 	by := kv.Author{N: 3, Stamp: toHLC(ago(4 * time.Hour)), Mint: func() vclock.Actor { return 1 }}

@@ -178,3 +178,20 @@ func TestGarbageIsNotThrottled(t *testing.T) {
 		}
 	})
 }
+
+// A value with a TTL leaves the disk although its key has items, and they stay.
+func TestEndedValueLeavesItsItems(t *testing.T) {
+	for _, hasExpiry := range []bool{false, true} {
+		p := newLargePartition(t)
+		by := kv.Author{N: 3, Stamp: toHLC(p.now), Mint: func() vclock.Actor { return 1 }, MarksTTL: true}
+		own, _, _ := by.Apply(p.set, &kv.Op{Verb: kv.VerbSet, Value: []byte("v"), Ends: p.now.Add(48 * time.Hour).UnixMilli()}, kv.Record{})
+		if hasExpiry {
+			own, _ = own.Expire(0, by)
+		}
+		p.putAll(1, own, p.set)
+		p.expectAfter(49*time.Hour, 0, 20)
+		if left, err := p.reaper.Local.Get(1, p.set); err != nil || left.Shows(0) {
+			t.Errorf("with an expiry: %v; the key's record is %+v (%v), want it without the value", hasExpiry, left, err)
+		}
+	}
+}

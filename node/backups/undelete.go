@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"math"
 	"slices"
 	"time"
 
@@ -250,7 +251,8 @@ func (u *keyUndelete) run(ctx context.Context) error {
 	if err := u.restoreChain(ctx); err != nil {
 		return err
 	}
-	for _, kind := range append([]kv.ItemKind{0}, kv.SelectKinds(kv.HasNamedItems)...) {
+	// The value goes last, because only the first data of a missing key restores the key's expiry.
+	for _, kind := range slices.Concat(kv.SelectKinds(kv.HasNamedItems), []kv.ItemKind{0}) {
 		if err := u.restoreKind(ctx, kind); err != nil {
 			return err
 		}
@@ -394,10 +396,14 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.BackupRecord) (
 func (u *keyUndelete) writeValues(ctx context.Context, l *admin.BackupRecord, policy bucket.Policy, missing []kv.Version) error {
 	// Each write gets a new timestamp, so write the oldest sibling first. The latest value then stays the latest.
 	slices.SortStableFunc(missing, func(a, b kv.Version) int { return cmp.Compare(a.Value.Stamp, b.Value.Stamp) })
+	limit, err := u.findTTLLimit(ctx)
+	if err != nil {
+		return err
+	}
 	values := make([]kv.Op, len(missing))
 	for i, v := range missing {
 		values[i] = kv.Op{Verb: kv.VerbSet, Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta}
-		if !u.holdsItems() { // the key's items would expire too
+		if v.Value.Expires < limit {
 			values[i].Ends = v.Value.Expires
 		}
 	}
@@ -412,8 +418,17 @@ func (u *keyUndelete) newTarget() wholekey.Target {
 	return wholekey.Target{Options: u.options, Key: u.key, NoDefaultTTL: u.batch.NeverExpires || !u.records[0].Moved}
 }
 
-func (u *keyUndelete) holdsItems() bool {
-	return slices.ContainsFunc(u.kinds, func(k kv.ItemKind) bool { return k != 0 })
+// findTTLLimit returns the time before which a restored value must expire to keep its TTL. Otherwise that TTL would change
+// when the key's items expire, so the value expires with them instead.
+func (u *keyUndelete) findTTLLimit(ctx context.Context) (int64, error) {
+	switch {
+	case !slices.ContainsFunc(u.kinds, func(k kv.ItemKind) bool { return k != 0 }):
+		return math.MaxInt64, nil
+	case !u.coordinator.MarksTTL():
+		return 0, nil
+	}
+	got, err := u.coordinator.Query(ctx, coordinator.Query{Options: u.options, Key: u.key, NoValues: true})
+	return cmp.Or(got.KeyExpiry, math.MaxInt64), err
 }
 
 // countFitting returns how many of the records with the given indexes fit into one write, counting from the

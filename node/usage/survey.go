@@ -305,7 +305,7 @@ func (s *survey) measureKey(slot kv.Slot, lww bool, maxItems int) (schema.Usage,
 		}
 		u = schema.Usage{Keys: max(u.Keys, c.Keys), Bytes: u.Bytes + c.Bytes, Exact: u.Exact && c.Exact}
 	}
-	if left := record.End() - s.now.Time().UnixMilli(); left > 0 && u.Keys > 0 {
+	if left := record.WithoutEnded(lww, s.now).ValueEnd() - s.now.Time().UnixMilli(); left > 0 && u.Keys > 0 {
 		u.Expiring, u.TotalTTL = 1, uint64(left+500)/1000
 	}
 	u.Bytes += u.Keys * uint64(len(slot.Key.Name))

@@ -86,7 +86,7 @@ func decisionBugs() []plantedBug {
 			name: "an expiry forgets that it is only a default", breaks: "a value lasts for its TTL",
 			pkg: "./chaos/sim", test: "TestDefaultTTLYieldsToMissedValue",
 			file: "kv/op.go",
-			old:  "if by.Home { // a home misses",
+			old:  "if by.Home && !r.hasMarked() { // a home misses",
 			new:  "if true { // a home misses",
 		},
 	}

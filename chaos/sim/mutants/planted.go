@@ -69,6 +69,7 @@ func bugs() []plantedBug {
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), remainderBugs(), collectionRaceBugs(), scheduleBugs(),
 		smallNBugs(), segmentBugs(), restorePointBugs(), repositoryBugs(), standbyBugs(), linkBugs(), undoBugs(),
+		valueTTLBugs(),
 		broadcastBugs(), trimBugs(), budgetBugs(),
 	)
 }

@@ -170,9 +170,9 @@ func repairBugs() []plantedBug {
 		{
 			name: "an expired value is returned", breaks: "expired values are invisible",
 			file: "kv/record.go",
-			old:  "		case r.isGone(&v, since) || !overridden && v.Value.Expired(now):",
-			new:  "		case r.isGone(&v, since) || !overridden && v.Value.Expires < 0:",
-			and:  []edit{{"kv/record.go", " && !r.Live[0].Value.Expired(now) {", " {"}},
+			old:  "v.Value.Expired(now) && (!overridden",
+			new:  "v.Value.Expires < 0 && (!overridden",
+			and:  []edit{{"kv/record.go", " && !r.Live[0].Value.Expired(now) {", " {"}, {"kv/view.go", "r = r.WithoutEnded(lww, at)", ""}},
 		},
 		{
 			name: "expiry follows the system clock", breaks: "a value lives for its whole TTL",

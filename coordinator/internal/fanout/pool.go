@@ -419,8 +419,14 @@ func (p *Pool) NewActor() vclock.Actor {
 
 // StampAfter returns a hybrid logical time that is later than every timestamp in the records.
 func (p *Pool) StampAfter(records []kv.Record) kv.HLC {
+	var latest kv.HLC
 	for _, r := range records {
-		p.Clock.Hear(r.LatestStamp())
+		written := r.LatestStamp()
+		p.Clock.Hear(written)
+		latest = max(latest, written)
+	}
+	if stamp := p.Clock.Stamp(); stamp != latest { // a put in the same millisecond has not advanced the clock
+		return stamp
 	}
 	return p.Clock.Stamp()
 }

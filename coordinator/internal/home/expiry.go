@@ -33,7 +33,7 @@ type expiryCheck struct {
 // noteExpiry records that the request has read the key with the given record.
 func (hr *homeRequest) noteExpiry(own kv.Record) {
 	c := &hr.rootRequest().expiry
-	if end := own.End(); end != 0 && (c.earliest == 0 || end < c.earliest) {
+	if end := own.ValueEnd(); end != 0 && (c.earliest == 0 || end < c.earliest) {
 		c.earliest = end
 	}
 }

@@ -192,12 +192,13 @@ func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error
 	if in.Precondition == message.PreconditionNone || in.PreRead != nil {
 		return nil
 	}
-	cutoff := own.Over(hr.sq.pool.Clock.Now())
+	now := hr.sq.pool.Clock.Now()
+	cutoff := own.Over(now)
 	kinds, known := hr.sq.pool.Local.Kinds(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key}, cutoff)
 	if !known {
 		return write.ErrKindsUnknown
 	}
-	if own.Shows(cutoff) {
+	if in.WithoutEnded(own, now).Shows(cutoff) {
 		kinds = append(kinds, 0)
 	}
 	if (len(kinds) == 0 || in.Precondition == message.PreconditionExists) && !hr.TryLock() {

@@ -9,6 +9,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -57,6 +58,8 @@ type KeyState struct {
 	Items  map[message.Item]kv.Record
 	TTL    time.Duration // the bucket's default TTL; 0 if it has none
 	AtHome bool          // the script runs at the key's home (leader replica), so no other request writes the key
+	// MarksTTL says that the TTL of a new value ends only that value. It is false while a node runs release 0.8.
+	MarksTTL bool
 	// Now is the time at which a procedure at the key's home takes effect. It is 0 under a lease.
 	Now kv.HLC
 	// MayCut says that all data of the key is older than Now, so that [message.VerbCut] removes it.
@@ -107,7 +110,7 @@ func (t *Txn) Open(ctx context.Context) (o KeyState, err error) {
 	if err != nil {
 		return o, err
 	}
-	o.TTL, o.AtHome = b.TTL, t.AtHome()
+	o.TTL, o.AtHome, o.MarksTTL = b.TTL, t.AtHome(), t.pool.OldestRelease() >= release.V09
 	o.Kinds, err = t.reader.ListKinds(ctx, read.Query{Options: t.Options, Key: t.Key}, counts)
 	return o, err
 }

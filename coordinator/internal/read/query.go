@@ -50,8 +50,11 @@ type Absence struct {
 
 // QueryResult is the result of a [Query].
 type QueryResult struct {
+	// Expiry is when Own expires, and KeyExpiry is when the collections do. Both are in Unix milliseconds, and 0 means never.
+	// They differ only if the value has a TTL of its own.
+	Expiry, KeyExpiry int64
+
 	Own    Entry
-	Expiry int64       // the key's expiry time, in Unix milliseconds; 0 if it has none
 	Items  []Entry     // the items requested by name, in the order of the request
 	Pages  []EntryPage // one page for each requested range
 	Cutoff kv.HLC      // any data with an earlier write timestamp has expired
@@ -113,7 +116,7 @@ func (rd *Reader) Query(ctx context.Context, q Query) (QueryResult, error) {
 		found, err := rd.queryOnce(ctx, p, q, MinPage)
 		if err == nil {
 			if got, err = rd.BuildQueryResult(ctx, p, q, found); q.Absence != nil && !got.HasData() {
-				*q.Absence = found.buildAbsence(got.Cutoff)
+				*q.Absence = found.buildAbsence(max(got.Cutoff, found.Merged.LastExpiry(found.readTime(rd.pool.Clock))))
 			}
 			found.release()
 		}
@@ -321,7 +324,8 @@ func (pr *presenter) readNextPage(p quorum.Plan, q Query, minRecords int, skipRe
 }
 
 func (pr *presenter) presentOwn() (QueryResult, error) {
-	view, err := pr.viewOwn()
+	own := pr.found
+	view, err := pr.viewOwn(&own.Merged)
 	if err != nil {
 		return QueryResult{}, err
 	}
@@ -329,8 +333,8 @@ func (pr *presenter) presentOwn() (QueryResult, error) {
 	if err := pr.checkSnapshot(pr.cutoff); err != nil {
 		return QueryResult{}, err
 	}
-	got := QueryResult{Cutoff: pr.cutoff, Expiry: view.Expiry()}
-	got.Own, err = pr.presentView(pr.query.Key, "", pr.found, view)
+	got := QueryResult{Cutoff: pr.cutoff, Expiry: view.ValueExpiry(), KeyExpiry: view.Expiry()}
+	got.Own, err = pr.presentView(pr.query.Key, "", own, view)
 	if pr.query.NoValues && got.Own.Exists && len(got.Own.Data) == 0 {
 		latest, _, _ := view.Single()
 		got.OmittedBytes = uint32(latest.Value.Length)
@@ -338,10 +342,10 @@ func (pr *presenter) presentOwn() (QueryResult, error) {
 	return got, err
 }
 
-// viewOwn returns the view of the key's own record.
-func (pr *presenter) viewOwn() (kv.View, error) {
-	own, lww := pr.found.Merged, true
-	if pr.query.Key.Kind == 0 && own.HasCounterOrExpiry() {
+// viewOwn returns the view of own, a copy of the key's own record. It removes the values that have ended from that copy.
+func (pr *presenter) viewOwn(own *kv.Record) (kv.View, error) {
+	lww, now := true, pr.chooseTime()
+	if pr.query.Key.Kind == 0 && (len(own.Live) > 1 || own.HasCounterOrExpiry()) {
 		b, err := pr.rd.pool.BucketOf(pr.query.Key)
 		if err != nil {
 			return kv.View{}, err
@@ -349,9 +353,12 @@ func (pr *presenter) viewOwn() (kv.View, error) {
 		lww = b.Policy().IsLWW()
 	}
 	if pr.query.WithRecords { // the caller applies writes to the record, and needs the data of the value that they build on
-		return own.ViewSince(lww, pr.findCutoff()), nil
+		*own = own.WithoutEnded(lww, now)
+		return own.ViewSince(lww, own.Over(now)), nil
 	}
-	return own.View(lww, pr.chooseTime().Time()), nil
+	view := own.View(lww, now.Time())
+	*own = own.WithoutEnded(lww, now) // a procedure compares the timestamp with that of such a record
+	return view, nil
 }
 
 func (pr *presenter) presentItems(names []message.Item) ([]Entry, error) {

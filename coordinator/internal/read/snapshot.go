@@ -53,6 +53,7 @@ func (pr *presenter) checkSnapshot(cutoff kv.HLC) error {
 	if !q.isInSnapshot() {
 		return nil
 	}
+	cutoff = max(cutoff, own.LastExpiry(pr.chooseTime()))
 	v := message.KeyVersion{Own: kv.ETag(own.Live), Cutoff: cutoff, HasItems: q.readsItems() || (q.Kinds && !own.Shows(0))}
 	if v.HasItems {
 		v.Items, v.Records = pr.found.digestItems()

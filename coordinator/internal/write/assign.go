@@ -92,16 +92,25 @@ func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vcl
 	if err != nil {
 		return Assignment{}, err
 	}
+	s.Expires = in.followMissedExpiry(live, &s)
 	rest, seen := in.dropReplaced(live, s.Stamp)
 	next, dot := rest.Put(s, seen, incarnation, mint, in.forgetBefore(now))
+	if s.Expires != 0 && in.marksTTL {
+		next = next.WithValueTTL(s.Stamp)
+	}
 	if in.mayHideRivals() {
 		next = next.WithOverwrite(dot)
 	}
 	next = in.markRetry(in.replaceRetries(next))
 	maxSiblings := cmp.Or(in.maxSiblings, message.SiblingsMax)
 	if in.protectsExpiry(live) && in.mayLeaveData(next) {
-		next = in.carryExpiry(kv.Author{N: s.N, Stamp: s.Stamp, Session: incarnation, Mint: mint}, live, next)
-		maxSiblings++ // the expiry must not take the tombstone's place
+		by := kv.Author{N: s.N, Stamp: s.Stamp, Session: incarnation, Mint: mint, WriteID: in.WriteID, Home: in.AtHome.Home != nil}
+		if in.Tombstone {
+			next = in.carryExpiry(by, live, next)
+		} else {
+			next = by.ExtendExpiry(live, next, s.Expires)
+		}
+		maxSiblings += 2 // the expiries must not take the new version's place
 	}
 	// An overwrite leaves only concurrent values, which the next one replaces. The limits would make it fail on a busy key.
 	if err := checkKeyLimits(in.Key, base, next, maxSiblings); err != nil && !in.isMajorityOverwrite() {
@@ -238,7 +247,8 @@ func (in *Request) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock
 	t := vclock.Token{Seen: in.Token.Seen, Floor: r.Clock.Merge(in.Token.Floor)}
 	hidden := r.ListHidden()
 	foreign := func(v kv.Version) bool {
-		if in.Tombstone && v.Value.Kind == kv.KindEnd { // a put with the context of a delete replaces the expiry that the delete has kept
+		// A put with the context of this write replaces the expiry that this write has kept for the key's other data.
+		if v.Value.Kind == kv.KindEnd && (in.Tombstone || in.mayLeaveData(r)) {
 			isCarried := v.Dot == vclock.Dot{Actor: dot.Actor, Counter: dot.Counter + 1}
 			return !v.Value.Expired(now) && !isCarried && !in.Overwrite && !in.namesValues() && !in.Token.Seen.Covers(v.Dot)
 		}

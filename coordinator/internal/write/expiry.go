@@ -56,10 +56,15 @@ func (in *Request) checkExpiryConfirmed() error {
 	return nil
 }
 
+// WithoutEnded is [kv.Record.WithoutEnded] under the policy of the write's bucket.
+func (in *Request) WithoutEnded(own kv.Record, now kv.HLC) kv.Record {
+	return own.WithoutEnded(in.policy.IsLWW(), now)
+}
+
 // recordExpiry makes an expiry that has passed permanent, for a put or delete. Only the key's record says that its
 // collection items have expired, so they would come back when the write replaces the expired siblings.
 //
-// The TTL of a plain value must not hide a concurrent value that the replies lack, so it is recorded only if the key
+// The TTL of a value of release 0.8 must not hide a concurrent value that the replies lack, so it is recorded only if the key
 // has items, or if last write wins would hide that value anyway.
 //
 // If the expiry is not recorded, [Request.dropOverwritten] keeps the sibling that sets it.
@@ -69,6 +74,8 @@ func (leaderless) recordExpiry(in *Request, base kv.Record, stamp kv.HLC) (kv.Re
 	}
 	hidesNothing := in.policy == bucket.LWW && (in.Overwrite || !in.Tombstone)
 	switch {
+	case base.Plain() && base.Over(stamp) == 0: // only values have ended, and nothing else depends on them
+		return base, nil
 	case in.isLinked: // another cluster may hold a renewal
 		return base, nil
 	case in.W.IsLocal() || in.Sloppy: // the write should not wait for other zones, and any fallback node may hold a renewal
@@ -78,7 +85,7 @@ func (leaderless) recordExpiry(in *Request, base kv.Record, stamp kv.HLC) (kv.Re
 	case in.checkExpiryConfirmed() != nil:
 		return base, nil //nolint:nilerr // a put succeeds without recording the expiry
 	case !hidesNothing && !in.PreRead.MayHaveItems():
-		return base.ConcludeExplicit(stamp), nil
+		return in.WithoutEnded(base, stamp).ConcludeExplicit(stamp), nil
 	}
 	return kv.Author{Stamp: stamp, Siblings: in.policy == bucket.Siblings}.Lives(kv.Item{}, base), nil
 }

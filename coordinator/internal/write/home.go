@@ -235,7 +235,8 @@ func (in *Request) MayEndExpiry(own kv.Record, clock *kv.Clock) bool {
 	if in.At != 0 || len(in.Ops) == 0 || slices.ContainsFunc(in.Ops, keeps) {
 		return false
 	}
-	own = own.Conclude(clock.Now())
+	now := clock.Now()
+	own = in.WithoutEnded(own, now).Conclude(now)
 	return (own.End() != 0 || in.RenewsKey) && !own.Shows(0)
 }
 

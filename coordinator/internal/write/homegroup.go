@@ -73,7 +73,7 @@ func (m *mutator) applyChange(change Change, held []kv.Record, next []mutatedRec
 	for i, at := range indexes {
 		before[i] = held[at]
 	}
-	if before[0].Conclude(m.chooseCheckTime(change.Ops)).End() != change.Expiry {
+	if m.concludeForCheck(before[0], change.Ops).ValueEnd() != change.Expiry {
 		return message.ErrChanged
 	}
 	after, _, err := one.applyOps(before)

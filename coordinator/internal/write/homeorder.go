@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -120,6 +121,7 @@ func (rep *Replication) MakeStep(at message.SlotState) error {
 	rep.Request.ClockOffset = rep.wr.pool.Clock.Ahead()
 	rep.Request.AtHome.setTime(rep.wr.pool)
 	rep.Request.isEarlyRetry = !rep.Request.Fresh && rep.wr.isEarly(rep.Request.AtHome.RetryID)
+	rep.Request.marksTTL = rep.wr.pool.OldestRelease() >= release.V09
 	if err := rep.findRemainderAtHome(at.Records[0]); err != nil {
 		return err
 	}
@@ -157,7 +159,7 @@ func (rep *Replication) makeMutationAtHome(at message.SlotState) error {
 	m := rep.newMutator(at, base)
 	m.author.Home, m.emptiesKey = true, in.AtHome.Emptiness == BecomesEmpty
 	// A procedure holds the key's lock, so only an expiry can have changed the data that it has read.
-	if in.ReadSet != nil && base[0].Conclude(m.chooseCheckTime(in.Ops)).End() != in.ReadSet.Expiry {
+	if in.ReadSet != nil && m.concludeForCheck(base[0], in.Ops).ValueEnd() != in.ReadSet.Expiry {
 		return message.ErrChanged
 	}
 	next, done, err := m.applyAll(base)

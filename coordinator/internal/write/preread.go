@@ -95,7 +95,7 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 		if !plan.hasRead {
 			plan.query = in.askAllReplicas(plan.query, now)
 		}
-	case errors.Is(refusal, ErrKindsUnknown) && in.deletesValue():
+	case errors.Is(refusal, ErrKindsUnknown) && (in.deletesValue() || in.setsValueTTL()):
 		wr.planItemSearch(ctx, in, plan)
 	case errors.Is(refusal, ErrKindsUnknown) && !plan.hasRead:
 		plan.query.ItemQuery = in.ItemsToRead()
@@ -134,12 +134,12 @@ func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, pl
 	if plan.isDue, plan.hasRead, plan.isPrompt = false, true, false; isPrompt {
 		q = wr.reader.LimitToPrompt(pl, q)
 	}
-	if in.deletesValue() {
+	if in.countsItems() {
 		q.ItemQuery, q.CountSelf = in.ItemsToRead(), 0
 		q.ItemQuery.Counts = message.ItemKinds
 	}
 	found, err := wr.readBeforeWrite(ctx, pl, in, q)
-	if err == nil && in.deletesValue() {
+	if err == nil && in.countsItems() {
 		in.left = wr.countRemainder(ctx, in, found, q.LocalOnly)
 	}
 	in.PreRead, in.isConfirmed = &found, false

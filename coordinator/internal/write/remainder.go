@@ -8,7 +8,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -21,6 +20,9 @@ import (
 //  3. The item never expires.
 //
 // So every read before a delete also counts the key's items, and a delete of an expiring key needs such a read.
+//
+// A value with a TTL does not take the expiry's place either, because that TTL does not apply to the items. Such a write
+// counts them only if the key expires.
 
 // remainder is what a delete knows of the collections that it leaves.
 type remainder struct {
@@ -41,18 +43,43 @@ func (in *Request) deletesValue() bool {
 	if op.Item.Kind != 0 || (op.Verb != message.VerbRemove && op.Verb != message.VerbSettle) {
 		return false
 	}
-	isProcedure := in.ReadSet != nil || in.At != 0 || in.AtHome.GroupChanges != nil
-	return !isProcedure && in.Precondition == message.PreconditionNone && (len(in.Ops) == 1 || (len(in.Ops) == 2 && in.isClearBatch()))
+	return !in.hasCheckedItems() && (len(in.Ops) == 1 || (len(in.Ops) == 2 && in.isClearBatch()))
 }
 
-// protectsExpiry reports whether the write is a delete that must keep the expiry in own if it leaves data. A linked bucket
+// setsValueTTL is [Request.deletesValue] for a write that does nothing but store a value with a TTL.
+func (in *Request) setsValueTTL() bool {
+	if len(in.Ops) != 1 {
+		return len(in.Ops) == 0 && !in.Tombstone && in.TTL > 0
+	}
+	op := &in.Ops[0]
+	hasTTL := op.Ends != 0 || in.TTL > 0
+	return op.Item.Kind == 0 && op.Verb == message.VerbSet && hasTTL && !in.RenewsKey && !in.hasCheckedItems()
+}
+
+func (in *Request) hasCheckedItems() bool {
+	return in.ReadSet != nil || in.At != 0 || in.AtHome.GroupChanges != nil || in.Precondition != message.PreconditionNone
+}
+
+// needsRemainder reports whether the write must know the key's collections if the key expires.
+func (in *Request) needsRemainder() bool {
+	return in.deletesValue() || (in.marksTTL && in.setsValueTTL())
+}
+
+// countsItems reports whether the next read before the write counts the key's items.
+func (in *Request) countsItems() bool { return in.deletesValue() || in.hasSoughtItems }
+
+// protectsExpiry reports whether the write must keep the expiry in own if it leaves data. A linked bucket
 // has TTLs or collections, but never both, and no expiry of a whole key may cross its links.
 func (in *Request) protectsExpiry(own kv.Record) bool {
-	return in.deletesValue() && !in.isLinked && (own.End() != 0 || own.Told() != 0)
+	return in.needsRemainder() && !in.isLinked && (own.End() != 0 || own.Told() != 0 || (in.deletesValue() && own.ValueEnd() != 0))
 }
 
-// mayLeaveData reports whether the key may still hold data after a delete that results in the record next.
+// mayLeaveData reports whether the key may still hold data after a delete that results in the record next. For a new value, it
+// reports whether the key is known to have items.
 func (in *Request) mayLeaveData(next kv.Record) bool {
+	if !in.OnlyRemoves() {
+		return len(in.left.kinds) > 0 || (in.left.hasItems && !in.left.isCertain)
+	}
 	return in.left.hasItems || !in.left.isCertain || next.Shows(0)
 }
 
@@ -62,7 +89,20 @@ func (in *Request) carryExpiry(by kv.Author, old, next kv.Record) kv.Record {
 	if !in.left.isCertain {
 		return next
 	}
-	return by.CarryExpiry(old, next)
+	return by.CarryExpiry(old, next, in.left.hasItems)
+}
+
+// followMissedExpiry returns when s, the new value of a put, expires. If the key's expiry in live was set after the read whose
+// context the put carries, the two are concurrent and the later time wins: see [Request.missesExpiry].
+func (in *Request) followMissedExpiry(live kv.Record, s *kv.Sibling) int64 {
+	isUnseen := func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd && !in.Token.Seen.Covers(v.Dot) }
+	if s.Expires == 0 || !in.marksTTL || in.Overwrite || len(in.Token.Seen) == 0 || !slices.ContainsFunc(live.Live, isUnseen) {
+		return s.Expires
+	}
+	if end := live.ExplicitEnd(); live.Overridden(s.Stamp.Time()) && (end == 0 || end > s.Expires) {
+		return end
+	}
+	return s.Expires
 }
 
 // countRemainder returns what found, the result of a read with counts, says about the key's collections.
@@ -86,7 +126,10 @@ func (wr *Writer) countRemainder(ctx context.Context, in *Request, found read.Re
 // [ErrKindsUnknown] if the delete must read first.
 func (rep *Replication) findRemainder(own kv.Record) error {
 	in := &rep.Request
-	if !in.deletesValue() || in.left.isCertain {
+	if !in.needsRemainder() || in.left.isCertain {
+		return nil
+	}
+	if !in.deletesValue() && !in.protectsExpiry(own) && (in.PreRead == nil || !in.protectsExpiry(in.PreRead.Merged)) {
 		return nil
 	}
 	if in.PreRead != nil {
@@ -95,7 +138,7 @@ func (rep *Replication) findRemainder(own kv.Record) error {
 	var known bool
 	in.left.kinds, known = rep.listLocalKinds(own)
 	// A write below a majority does not wait for one because of a value's TTL, unless there is a sign of other data.
-	mayHaveMore := in.left.hasItems || len(in.left.kinds) > 0 || !known || own.HasCounterOrExpiry()
+	mayHaveMore := in.left.hasItems || len(in.left.kinds) > 0 || !known || (in.deletesValue() && own.HasCounterOrExpiry())
 	if !in.hasSoughtItems && in.protectsExpiry(own) && (in.needsMajority() || mayHaveMore) {
 		return ErrKindsUnknown
 	}
@@ -106,7 +149,7 @@ func (rep *Replication) findRemainder(own kv.Record) error {
 // because a concurrent write may add or remove an item.
 func (rep *Replication) findRemainderAtHome(own kv.Record) error {
 	in := &rep.Request
-	if !in.deletesValue() {
+	if !in.deletesValue() && !in.protectsExpiry(own) {
 		return nil
 	}
 	switch kinds, known := rep.listLocalKinds(own); {
@@ -153,6 +196,23 @@ func (m *mutator) applyRemoval(op *message.Op, old, live kv.Record) (kv.Record, 
 	return next, done, err
 }
 
+// applySet applies a [message.VerbSet] to old, whose unexpired part is live.
+func (m *mutator) applySet(op *message.Op, old, live kv.Record) (kv.Record, message.OpDone, error) {
+	by := m.chooseAuthor(op, live)
+	if op.Item.Kind != 0 {
+		return by.Apply(m.Key, op, old)
+	}
+	if slices.ContainsFunc(m.Ops, func(op message.Op) bool { return op.Verb == message.VerbExpire }) {
+		by.TTL = 0 // an expiry does not override a TTL from the same write
+	}
+	by.KeepsExpiry = m.protectsExpiry(live) && m.mayLeaveData(live)
+	next, done, err := by.Apply(m.Key, op, old)
+	if err == nil && by.KeepsExpiry {
+		next = by.ExtendExpiry(live, next, by.ChooseEnd(op))
+	}
+	return next, done, err
+}
+
 // applySettle applies a [message.VerbSettle], unless data may have arrived since its sender found the key empty.
 func (m *mutator) applySettle(op *message.Op, old, live kv.Record) (kv.Record, message.OpDone, error) {
 	if len(m.Token.Seen) > 0 {
@@ -164,9 +224,9 @@ func (m *mutator) applySettle(op *message.Op, old, live kv.Record) (kv.Record, m
 	return m.author.Apply(m.Key, op, old)
 }
 
-// listRemainingKinds returns the collections that a delete leaves, for its reply. Release 0.7 could not decode them.
+// listRemainingKinds returns the collections that a delete leaves, for its reply.
 func (rep *Replication) listRemainingKinds() []kv.ItemKind {
-	if len(rep.Request.left.kinds) == 0 || rep.wr.pool.OldestRelease() < release.V08 {
+	if len(rep.Request.left.kinds) == 0 || !rep.Request.deletesValue() {
 		return nil
 	}
 	return rep.Request.left.kinds

@@ -60,6 +60,7 @@ type Request struct {
 	isLinked    bool // the bucket is linked to another cluster: see links.go
 	hasBucketN  bool // the request has not chosen another n
 	isUpgraded  bool // no node runs release 0.7
+	marksTTL    bool // no node runs release 0.8: see [kv.Record.WithValueTTL]
 	// defaultR is the r of an ordinary read. It is set only for the clients' delete: see [Request.planDeleteRead].
 	defaultR quorum.Count
 
@@ -89,6 +90,7 @@ func (wr *Writer) beginAttempt(r message.ForwardRequest, pl quorum.Plan, b *buck
 	in := NewRequest(r, pl, b)
 	in.ClockOffset, in.isEarlyRetry = wr.pool.Clock.Ahead(), !in.Fresh && wr.isEarly(in.WriteID)
 	in.hasBucketN, in.isUpgraded = pl.N == b.NOrDefault(wr.pool.Defaults.N), wr.pool.OldestRelease() >= release.V08
+	in.marksTTL = wr.pool.OldestRelease() >= release.V09
 	if in.Tombstone && in.Overwrite && in.Condition.IfMatchAny && !in.Sloppy && !b.HasHomes {
 		if defaults, err := wr.pool.ResolveOptions(in.Key, message.Options{N: in.N}); err == nil { // Admit has reported any error
 			in.defaultR = defaults.R

@@ -136,10 +136,11 @@ func (w Writer) Write(
 // A value that was written after the key's expiry keeps its own TTL, unless [kv.Record.SecondEnd] cuts that short.
 func applyKeyExpiry(old kv.Record) kv.Record {
 	isSet, end, second := old.Told() != 0, old.ExplicitEnd(), old.SecondEnd()
+	stored := old
 	old.Live = slices.Clone(old.Live)
 	for i := range old.Live {
 		switch v := &old.Live[i].Value; {
-		case v.Kind != kv.KindValue:
+		case v.Kind != kv.KindValue, stored.EndsAlone(v):
 		case isSet && (end == 0 || v.Stamp < kv.Instant(end)):
 			v.Expires = end
 		case v.Stamp < kv.Instant(second):
@@ -250,7 +251,7 @@ type targetState struct {
 	current       coordinator.Entry
 	expiredBefore kv.HLC // values with an earlier timestamp have expired
 	nextExpiry    int64  // when the restored data must expire, in Unix milliseconds, or 0
-	keyEmpty      bool   // the key has neither a value nor any collection
+	setsExpiry    bool   // the key has no data that nextExpiry would cut short
 }
 
 // readTarget reads the current state of an item or counter from a quorum.
@@ -271,9 +272,20 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 	if at.current = looked.Own; key.Kind != 0 {
 		at.current, own = looked.Items[0], w.KeyRecord
 	}
-	cutoff := own.Over(kv.Instant(w.Now().UnixMilli()))
+	now := kv.Instant(w.Now().UnixMilli())
+	cutoff := own.Over(now)
 	at.expiredBefore, at.nextExpiry = max(looked.Cutoff, cutoff), own.NextEnd(cutoff)
-	if at.keyEmpty = !looked.Own.Exists && !at.current.Exists && len(looked.Kinds) == 0; !at.keyEmpty {
+	if end := own.ValueEnd(); key.Kind == 0 && end != own.End() { // the counter has a TTL of its own
+		if kv.Instant(end) > now {
+			at.nextExpiry = end
+		} else {
+			at.expiredBefore = max(at.expiredBefore, kv.Instant(end))
+		}
+	}
+	// A restored value carries the key's expiry only as its own TTL, so the first item sets that expiry again.
+	isFirstItem := key.Kind != 0 && !slices.ContainsFunc(looked.Kinds, func(kind kv.ItemKind) bool { return kind != 0 })
+	isCovered := isFirstItem && looked.Expiry != 0 && looked.Expiry <= at.nextExpiry+coordinator.MinTTL.Milliseconds()
+	if at.setsExpiry = isCovered || (!looked.Own.Exists && !at.current.Exists && len(looked.Kinds) == 0); !at.setsExpiry {
 		at.nextExpiry = looked.Expiry // the old expiry would remove the key's current data too
 	}
 	return at, nil
@@ -423,7 +435,7 @@ func (w Writer) writeIfAbsent(
 	ops := []coordinator.Op{op}
 	if key.Kind == 0 {
 		ops[0].Ends = at.nextExpiry
-	} else if at.keyEmpty && at.nextExpiry != 0 {
+	} else if at.setsExpiry && at.nextExpiry != 0 {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: at.nextExpiry})
 	}
 	_, err := w.Requests.Mutate(ctx, coordinator.Mutation{Options: optionsOf(old), Key: key.Own(), Ops: ops, WriteID: id})

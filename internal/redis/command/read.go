@@ -98,9 +98,13 @@ func (c *Call) ReadContents(key kv.Key, from coordinator.Item, limit int) (ops [
 	if err != nil {
 		return nil, next, err
 	}
+	var valueExpiry int64
+	if len(kinds) > 1 && own.Expiry != own.KeyExpiry { // HTTP clients can store a value with a TTL beside a collection
+		valueExpiry, own.Expiry = own.Expiry, own.KeyExpiry
+	}
 	if own.Own.Exists && from.Kind == 0 {
 		ops = append(ops, coordinator.Op{
-			Verb: coordinator.VerbSet, Value: own.Own.Data, ContentType: own.Own.ContentType, Meta: own.Own.Meta,
+			Verb: coordinator.VerbSet, Value: own.Own.Data, ContentType: own.Own.ContentType, Meta: own.Own.Meta, Ends: valueExpiry,
 		})
 	}
 	for _, kind := range kinds {

@@ -95,7 +95,7 @@ func rewriteWithout(c *command.Call, key kv.Key, members []coordinator.ScoredMem
 				ops = append(ops, itemOp(coordinator.Op{Verb: coordinator.VerbSet, Value: m.Data}, kv.ItemZSet, m.Name))
 			}
 		}
-		r.From, expiry = got.Pages[0].Next, got.Expiry
+		r.From, expiry = got.Pages[0].Next, got.KeyExpiry
 	}
 	if _, err := c.Clear(key, kv.ItemZSet); err != nil || len(ops) == 0 {
 		return err

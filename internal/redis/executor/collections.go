@@ -251,7 +251,7 @@ func (e *execution) checkCounter(ctx context.Context) error {
 }
 
 func appendPages(dst []byte, got *coordinator.QueryResult) []byte {
-	dst = binary.AppendUvarint(wire.AppendBool(dst, got.Own.Exists), uint64(got.Expiry))
+	dst = binary.AppendUvarint(wire.AppendBool(dst, got.Own.Exists), uint64(got.KeyExpiry))
 	return wire.AppendList(dst, got.Pages, func(dst []byte, page coordinator.EntryPage) []byte {
 		return wire.AppendList(wire.AppendString(dst, page.Next), page.Items, func(dst []byte, e coordinator.Entry) []byte {
 			return wire.AppendBytes(wire.AppendString(wire.AppendString(dst, e.Name), e.NameTail), e.Data)
@@ -263,7 +263,7 @@ func readPages(rd *wire.Reader) (got coordinator.QueryResult) {
 	readEntry := func() coordinator.Entry {
 		return coordinator.Entry{Exists: true, Name: rd.String(rd.Len()), NameTail: rd.String(rd.Len()), Data: rd.Bytes(rd.Len())}
 	}
-	got.Own.Exists, got.Expiry = rd.Bool(), int64(rd.Uvarint())
+	got.Own.Exists, got.KeyExpiry = rd.Bool(), int64(rd.Uvarint())
 	got.Pages = wire.ReadList(rd, 1, message.MaxRanges, func() coordinator.EntryPage {
 		return coordinator.EntryPage{Next: rd.String(rd.Len()), Items: wire.ReadList(rd, 1, coordinator.MaxRange, readEntry)}
 	})

@@ -76,10 +76,13 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k wholekey.Contents, 
 		}
 		for _, op := range ops {
 			switch {
-			case op.Verb == coordinator.VerbExpire && len(k.Values) > 0:
-				k.Values[0].Ends = op.Ends
 			case op.Verb == coordinator.VerbExpire:
-				k.ItemExpiry = op.Ends
+				if len(k.Values) > 0 {
+					k.Values[0].Ends = cmp.Or(k.Values[0].Ends, op.Ends)
+				}
+				if len(k.Items) > 0 {
+					k.ItemExpiry = op.Ends
+				}
 			case op.Item.Kind == 0:
 				k.Values = []kv.Op{op}
 			default:

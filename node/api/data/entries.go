@@ -80,7 +80,7 @@ func (s *Service) readEntry(ctx context.Context, bucket string, k *scan.Key, key
 		if err != nil {
 			return e, err
 		}
-		e.Expires = formatExpiry(kv.Sibling{Expires: WallExpiry(s.Clock, state.Expiry)})
+		e.Expires = formatExpiry(kv.Sibling{Expires: WallExpiry(s.Clock, state.KeyExpiry)})
 	}
 	return e, k.Keep(e.size)
 }

@@ -151,8 +151,12 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 			result.Items[i].NameTail = selection.names[i][kv.MaxItemBytes:]
 		}
 	}
-	if err == nil && result.Expiry != 0 {
-		x.AddHeader(schema.HeaderExpires, time.UnixMilli(WallExpiry(s.Clock, result.Expiry)).UTC().Format(timeMillis))
+	expiry := result.KeyExpiry
+	if len(l.Items)+len(l.Ranges) == 0 && result.Own.Exists { // a counter
+		expiry = result.Expiry
+	}
+	if err == nil && expiry != 0 {
+		x.AddHeader(schema.HeaderExpires, time.UnixMilli(WallExpiry(s.Clock, expiry)).UTC().Format(timeMillis))
 	}
 	return result, err
 }
@@ -405,7 +409,9 @@ func (s *Service) getExpiry(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	if !result.Own.Exists && !slices.ContainsFunc(result.Pages, func(p coordinator.EntryPage) bool { return len(p.Items) > 0 }) {
+	if slices.ContainsFunc(result.Pages, func(p coordinator.EntryPage) bool { return len(p.Items) > 0 }) {
+		result.Expiry = result.KeyExpiry
+	} else if !result.Own.Exists {
 		return &kv.Error{Code: kv.CodeNotFound, Message: "the key does not exist"}
 	}
 	return respondItems(x, expiresJSON(WallExpiry(s.Clock, result.Expiry)))

@@ -306,7 +306,7 @@ func (e *keyExport) readLine(
 		line, err = convertItems(kind, got.Pages[0].Items)
 		next = exportfile.Position{More: got.Pages[0].Next != "", Name: []byte(got.Pages[0].Next)}
 	}
-	line.Expires = exportfile.TimeOf(data.WallExpiry(e.service.Clock, got.Expiry))
+	line.Expires = exportfile.TimeOf(data.WallExpiry(e.service.Clock, got.KeyExpiry))
 	return line, next, err
 }
 

@@ -252,7 +252,7 @@ func (im *importer) addLine(c *wholekey.Contents, l *exportfile.Line) bool {
 	default:
 		ops, _ := l.ItemOps() // ParseLine has checked the items
 		c.Items, c.ItemExpiry = append(c.Items, ops...), cmp.Or(im.convertExpiry(l.Expires), c.ItemExpiry)
-		if n := len(c.Values); n > 0 && c.Values[n-1].Ends == 0 { // the items expire with the newest value
+		if n := len(c.Values); n > 0 && c.Values[n-1].Ends == 0 { // the expiry applies to the whole key
 			c.Values[n-1].Ends = c.ItemExpiry
 		}
 	}

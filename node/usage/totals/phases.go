@@ -34,7 +34,7 @@ func describePhase(r *kv.Record, lww bool, from int64) phase {
 	now := time.Unix(from, 0)
 	view := r.View(lww, now)
 	p := phase{from: from, hasValue: view.Count() > 0, cutoff: view.Cutoff}
-	if end := r.End(); end > now.UnixMilli() {
+	if end := r.WithoutEnded(lww, kv.Instant(now.UnixMilli())).ValueEnd(); end > now.UnixMilli() {
 		p.expiry = end
 	}
 	if p.hasValue {

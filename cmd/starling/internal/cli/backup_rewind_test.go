@@ -199,3 +199,42 @@ func TestRestoreAddsNoExpiry(t *testing.T) {
 	c.restore("--bucket=carts", "--deleted")
 	c.expectExport("after a restore of deleted keys", "carts", want)
 }
+
+// A value and a collection under one key have separate expiries, which every bulk tool must keep.
+func TestBulkToolsKeepValueTTL(t *testing.T) {
+	t.Parallel()
+	c := startBackupCluster(t, node.RepairOptions{})
+	for bucket, flag := range map[string]string{"plain": "--policy=lww", "linear": "--home"} {
+		c.run("bucket", "set", bucket, "--policy=lww")
+		c.run("bucket", "set", bucket, flag)
+		c.run("set", "add", bucket+"/lasting", "m")
+		c.run("set", "add", bucket+"/later", "m", "--ttl=3h")
+		c.run("set", "add", bucket+"/same", "m", "--ttl=1h")
+		for _, key := range []string{"lasting", "later", "same"} {
+			c.run("put", bucket+"/"+key, "v", "--ttl=2h")
+		}
+		want, file := c.run("export", bucket), filepath.Join(t.TempDir(), "export.jsonl")
+		if n := strings.Count(want, `"expires"`); n != 5 {
+			t.Fatalf("the export has %d expiries, want 5:\n%s", n, want)
+		}
+		c.check(os.WriteFile(file, []byte(want), 0o600))
+		at := c.createRewindPoint()
+		for tool, restore := range map[string]func(){
+			"an import": func() { c.run("import", file) },
+			"a rewind":  func() { c.rewind(at, "--bucket="+bucket, "--writers-stopped") },
+		} {
+			c.run("expire", bucket+"/lasting", "5h")
+			c.run("expire", bucket+"/later", "never")
+			c.run("put", bucket+"/same", "other", "--ttl=4h")
+			restore()
+			c.expectExport("after "+tool, bucket, want)
+		}
+		c.run("bucket", "set", bucket+"-copy", "--policy=lww")
+		c.run("bucket", "copy", bucket, bucket+"-copy")
+		c.run("bucket", "delete", bucket, "--with-keys", "--yes")
+		c.restore(at, "--bucket="+bucket, "--deleted")
+		c.expectExport("after a restore of deleted keys", bucket, want)
+		c.run("bucket", "copy", bucket+"-copy", bucket)
+		c.expectExport("after two copies", bucket, want)
+	}
+}

@@ -415,14 +415,18 @@ func (n *exportNode) testSiblingExpiries(t *testing.T) {
 {"key":"b","type":"value","values":[{"data":"1",EXPIRES},{"data":"2"}]}
 {"key":"b","type":"set","part":1,"members":["a"]}
 {"key":"c","type":"value","values":[{"data":"1"},{"data":"2",EXPIRES}]}
-{"key":"c","type":"set","part":1,"expires":"DAYT12:30:00Z","members":["a"]}
+{"key":"c","type":"set","part":1,"members":["a"]}
+{"key":"d","type":"value","values":[{"data":"1",EXPIRES},{"data":"2","expires":"DAYT12:30:00Z"}]}
+{"key":"d","type":"set","part":1,"expires":"DAYT12:30:00Z","members":["a"]}
 `, "EXPIRES", `"expires":"DAYT12:00:00Z"`)
 	mixed = strings.ReplaceAll(mixed, "DAY", time.Now().AddDate(0, 1, 0).Format(time.DateOnly))
 	timeOfDay := regexp.MustCompile(`T[0-9:.]+Z`)
 	const shared = `{"key":"a","type":"value","values":[{"data":"1","expires":"2500-01-01T00:00:00.123Z"},` +
 		`{"data":"2","expires":"2500-01-01T00:00:00.123Z"}]}` + "\n"
 	for i, properties := range []string{`{}`, `{"ttl":"1h"}`, `{"ttl":"1h","home":true,"policy":"siblings"}`} {
-		got := n.reimport(t, fmt.Sprint("mixed", i), properties, mixed)
+		// Release 0.8 gave the set of key c the TTL of its newest value. An expiry of the key would remove the other value too.
+		old := strings.Replace(mixed, `"c","type":"set",`, `"c","type":"set","expires":"2500-01-01T00:00:00Z",`, 1)
+		got := n.reimport(t, fmt.Sprint("mixed", i), properties, old)
 		if timeOfDay.ReplaceAllString(got, "") != timeOfDay.ReplaceAllString(mixed, "") {
 			t.Errorf("%s:\n%swant\n%s", properties, got, mixed)
 		}
