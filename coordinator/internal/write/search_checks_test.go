@@ -51,7 +51,7 @@ func (s *search) checkRepeat(h *history) {
 	a := &h.attempts[h.n-1]
 	for i := range h.writesOf(a.base.from).all {
 		isOverlooked := h.writes[i].context.shown.has(a.write) && h.writes[a.write].kind.is(valueKinds)
-		s.require(!isOverlooked || h.hasForgot, "a write is applied again on top of the one that has replaced it", h, a.stored)
+		s.require(!isOverlooked || h.hasLostEvidence(), "a write is applied again on top of the one that has replaced it", h, a.stored)
 	}
 }
 
@@ -91,11 +91,11 @@ func (s *search) checkState(h *history, r replica) {
 	for i := range (v.shown & h.selectWrites("L")).all {
 		s.require(bits.OnesCount8(uint8(r.from&h.writes[i].attempts)) < 2, "a withdrawn lock returns", h, r)
 	}
-	if h.hasMinority || h.hasForgot || h.majority.from&^r.from != 0 {
+	if h.hasMinority || h.hasLostEvidence() || h.majority.from&^r.from != 0 {
 		return
 	}
-	s.require(len(r.own.Live) > 0 || s.isMixed, "writes replace each other under majorities", h, r)
-	if !s.lastWriteWins && v.stored&^h.selectWrites("OB") == 0 && h.selectWrites(expiringKinds+"I") == 0 {
+	s.require(len(r.own.Live) > 0, "writes replace each other under majorities", h, r)
+	if !s.lastWriteWins && !h.hasForgot && v.stored&^h.selectWrites("OB") == 0 && h.selectWrites(expiringKinds+"I") == 0 {
 		s.winners[v.stored] = cmp.Or(s.winners[v.stored], v.shown)
 		s.require(s.winners[v.stored] == v.shown, "the visible overwrite depends on which attempts have arrived", h, r)
 	}
@@ -146,11 +146,11 @@ func (s *search) checkComplete(h *history, r replica) {
 	data := h.selectWrites(dataKinds)
 	s.require(data&^excused == 0, "a write is lost", h, r)
 	// Otherwise writes that have replaced each other are lost beside an unrelated sibling: see docs/guarantees.md.
-	s.require(data&^explained == 0 || h.hasMinority || h.hasForgot, "writes replace each other under majorities", h, r)
+	s.require(data&^explained == 0 || h.hasMinority || h.hasLostEvidence(), "writes replace each other under majorities", h, r)
 
 	var overwrites set
 	for i := range (v.shown & h.selectWrites("OBNS")).all {
-		if w := &h.writes[i]; w.kind.hasMajority() && !s.isMixed && w.id.Compare(r.own.IDFloor) > 0 {
+		if w := &h.writes[i]; w.kind.hasMajority() && w.id.Compare(r.own.IDFloor) > 0 {
 			overwrites |= 1 << i
 		}
 	}
@@ -215,9 +215,7 @@ func (h *history) listMajorityWrites(among set) (writes set) {
 // checkExpiries checks that an expiry with a majority removes its own value, and what a majority had acknowledged before.
 func (s *search) checkExpiries(h *history, r replica, v view) {
 	for i := range h.listMajorityWrites(h.selectWrites(expiringKinds)).all {
-		// Beside an expiry of the whole key, a late attempt at a TTL can bring its value back: see docs/guarantees.md.
-		mayRestart := h.writes[i].kind.is("T") && h.writes[i].isRetried() && s.hasDefaultTTL
-		if !s.mayExtend(h, i) && !mayRestart {
+		if !s.mayExtend(h, i) {
 			s.require(v.shown&(h.listMajorityWrites(h.writes[i].after)|1<<i) == 0, "expired data returns", h, r)
 		}
 	}

@@ -2,7 +2,9 @@ package write
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"math/bits"
 	"slices"
 	"strconv"
 	"testing"
@@ -83,12 +85,17 @@ type attemptRun struct {
 	number         int
 	isFirst        bool
 	renewsKey      bool
+	isUnanimous    bool // all replicas that reply hold found
 	at             time.Time
+	delay          time.Duration // how long before at the first read began; a later read then reaches no other replica
+	ttl            time.Duration // unless it is zero, it replaces the TTL that the write's type or renewsKey implies
 	found, held    replica
+	clientRead     replica // the source of the context, if that is not found
 	majority       replica // a write-back adds to it
 	mine, newActor vclock.Actor
 	withdrawn      vclock.Dot // the lock that the attempt withdraws, if any
 	reads          int
+	isSubmitted    bool
 
 	result *contents
 	actor  vclock.Actor
@@ -105,12 +112,20 @@ func newSearchCluster(t *testing.T, b bucket.Entry, oldest release.Number) *sear
 		Defaults:      fanout.Defaults{N: 3, R: quorum.Quorum, W: quorum.Quorum, Timeout: time.Second},
 		Bucket:        func(string) (bucket.Entry, error) { return b, nil },
 		OldestRelease: func() release.Number { return oldest },
-		Now:           func() time.Time { return c.run.at },
+		Now:           c.now,
 		Random:        func() uint64 { return uint64(c.run.newActor) },
 	})
 	t.Cleanup(pool.Close)
 	c.writer = NewWriter(pool, c)
 	return c
+}
+
+// now returns the time on the coordinator, which is held up during its first read, or before a write that needs none.
+func (c *searchCluster) now() time.Time {
+	if c.run.reads == 0 && !c.run.isSubmitted {
+		return c.run.at.Add(-c.run.delay)
+	}
+	return c.run.at
 }
 
 // searchStore lists the items of the coordinator's replica.
@@ -143,7 +158,7 @@ func (c *searchCluster) intern(r contents) *contents {
 	r.own.Mine = kv.Mine{}
 	c.encoded = kv.AppendRecord(c.encoded[:0], r.own)
 	for i := range r.receipts {
-		if !r.receipts[i].Absent() {
+		if r.receipts[i].Mine = (kv.Mine{}); !r.receipts[i].Absent() {
 			c.encoded = kv.AppendRecord(append(c.encoded, byte(i)), r.receipts[i])
 		}
 	}
@@ -182,7 +197,11 @@ func (c *searchCluster) mergeContents(a, b *contents) *contents {
 }
 
 func (c *searchCluster) forgetIDs(r *contents, before time.Time) *contents {
-	return c.intern(contents{own: r.own.Reaped(kv.Reaping{Forget: before}), receipts: r.receipts})
+	forgetful := contents{own: r.own.Reaped(kv.Reaping{Forget: before}), receipts: r.receipts}
+	for i, item := range r.receipts {
+		forgetful.receipts[i] = item.Reaped(kv.Reaping{Forget: before})
+	}
+	return c.intern(forgetful)
 }
 
 func (c *searchCluster) view(r replica, at time.Time) view {
@@ -249,7 +268,10 @@ func (c *searchCluster) buildResult(q read.Request, replies ...replica) read.Res
 	for i, r := range replies {
 		reply := read.Reply{From: kv.NodeID(i + 1), Owner: kv.NodeID(i + 1), FetchReply: message.FetchReply{Record: r.own, InSync: true}}
 		if q.ItemQuery != nil {
-			reply.ItemResult = &message.ItemResult{Items: r.receipts[c.run.number:][:len(q.ItemQuery.Items)]}
+			reply.ItemResult = new(message.ItemResult)
+			for _, item := range q.ItemQuery.Items {
+				reply.ItemResult.Items = append(reply.ItemResult.Items, r.receipts[c.run.findItem(item.Of(key))])
+			}
 			if items := r.listItems(0); len(q.ItemQuery.Counts) > 0 && items != 0 {
 				count := kv.Items{Records: 1}
 				for i := range items.all {
@@ -265,11 +287,26 @@ func (c *searchCluster) buildResult(q read.Request, replies ...replica) read.Res
 	return found
 }
 
+// findItem returns the index in [contents.receipts] of a member or receipt.
+func (run *attemptRun) findItem(k kv.Key) int {
+	if k.Kind == kv.ItemReceipt {
+		return run.number
+	}
+	amount, _ := strconv.ParseUint(k.Item, 10, 64)
+	return bits.TrailingZeros64(amount) / 2
+}
+
 // Collect returns the state that the search has chosen. A write-back is needed whenever that state is not empty. Later
 // reads also find what is known to be on a majority, and nothing else.
 func (c *searchCluster) Collect(_ context.Context, _ quorum.Plan, q read.Request) (read.Result, error) {
 	run := c.run
 	switch run.reads++; {
+	case run.delay > 0 && (run.reads > 1 || run.isSubmitted):
+		return read.Result{}, context.DeadlineExceeded
+	case run.isUnanimous:
+		found := c.buildResult(q, run.found, run.found)
+		found.Replies[1].Same = true
+		return found, nil
 	case !run.write.kind.hasMajority() || run.write.context.isBlind:
 		return c.buildResult(q, run.found), nil
 	case run.write.kind.is("X"): // its coordinator holds only what its client has read
@@ -306,20 +343,30 @@ func (*searchCluster) FetchBlob(_ context.Context, _ kv.Key, _ *read.Result, d v
 // submit takes the place of the local store.
 func (c *searchCluster) submit(rep *Replication, pl quorum.Plan) (*Replication, error) {
 	rep.SetSlots(pl)
-	records := []kv.Record{c.run.held.own, c.run.held.receipts[c.run.number]}[:len(rep.Slots)]
+	c.run.isSubmitted = true
+	records := []kv.Record{c.run.held.own}
+	for _, slot := range rep.Slots[1:] {
+		records = append(records, c.run.held.receipts[c.run.findItem(slot.Key)])
+	}
 	records[0].Mine = kv.Mine{Actor: c.run.mine, Session: 1}
 	return rep, c.decide(rep, message.SlotState{Records: records, Session: 1, InSync: true})
 }
 
 func (run *attemptRun) buildPut() message.Put {
 	k, amount := run.write.kind, int64(1)<<(2*run.number)
-	value, end := []byte(strconv.FormatInt(amount, 10)), run.at.Add(k.ttl()).UnixMilli()
+	value, end := []byte(strconv.FormatInt(amount, 10)), run.at.Add(cmp.Or(run.ttl, k.ttl())-run.delay).UnixMilli()
 	p := message.Put{Key: key, WriteID: run.write.id, FirstAttempt: run.isFirst, Token: run.write.context.token}
 	switch {
 	case k.is("I"):
 		p.Ops = []message.Op{{Verb: message.VerbAdd, Amount: kv.Number{Whole: amount}}}
 	case k.is("M"):
 		p.Ops = []message.Op{{Verb: message.VerbSet, Item: kv.Item{Kind: kv.ItemSet, Name: string(value)}}}
+	case k.is("K"):
+		for i := range run.found.listItems(0).all {
+			p.Ops = append(p.Ops, message.Op{Verb: message.VerbRemove, Item: kv.Item{Kind: kv.ItemSet, Name: strconv.Itoa(1 << (2 * i))}})
+		}
+	case k.is("Z"):
+		p.Ops, p.WriteID = []message.Op{{Verb: message.VerbSettle}}, kv.WriteID{}
 	case k.is("C"):
 		p.Ops = []message.Op{{Verb: message.VerbRemove}}
 	case k.is("SL"):
@@ -336,8 +383,8 @@ func (run *attemptRun) buildPut() message.Put {
 	if k.is("TU") {
 		p.TTL, p.Expires = message.MinTTL, end
 	}
-	if k.is("IS") && run.renewsKey {
-		p.TTL, p.RenewsKey = kind('R').ttl(), true
+	if k.is("ISM") && run.renewsKey {
+		p.TTL, p.RenewsKey = cmp.Or(run.ttl, kind('R').ttl()), true
 	}
 	if k.is("NL") {
 		p.WriteID = kv.WriteID{}
@@ -364,10 +411,6 @@ func (c *searchCluster) runAttempt(run *attemptRun) bool {
 	reads := in.planRead(wr.pool.Self, run.at)
 	if !run.withdrawn.IsZero() {
 		lost := &lostAttempt{claims: map[message.Item]vclock.Dot{{}: run.withdrawn}}
-		if wr.pool.OldestRelease() == release.V07 { // that release only removes the value
-			run.result = c.intern(contents{own: run.held.own.Replace(func(v kv.Version) bool { return v.Dot == run.withdrawn })})
-			return true
-		}
 		in, reads = (&Replication{Request: in}).followUp(message.VerbWithdraw, lost), readPlan{}
 	}
 	in.order = c
@@ -380,7 +423,7 @@ func (c *searchCluster) runAttempt(run *attemptRun) bool {
 		if change.Slot.Key.Kind == 0 {
 			next.own = change.Record
 		} else {
-			next.receipts[run.number] = change.Record
+			next.receipts[run.findItem(change.Slot.Key)] = change.Record
 		}
 	}
 	done := message.PutResult{Token: rep.token, Dot: rep.dot, WriteID: p.WriteID}

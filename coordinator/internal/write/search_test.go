@@ -29,6 +29,7 @@ var kindNames = map[kind]string{
 	'B': "overwrite with a large value", 'N': "overwrite without an ID", 'T': "overwrite with a TTL",
 	'I': "increment", 'S': "set of a counter", 'E': "expiry", 'F': "later expiry", 'R': "renewal",
 	'L': "lock that is withdrawn", 'M': "new member of a set", 'U': "overwrite with a long TTL", 'C': "delete of a counter",
+	'K': "removal of all members", 'Z': "removal of an empty key's expiry",
 }
 
 // is reports whether k is one of the given types, with any w.
@@ -48,10 +49,11 @@ type options struct {
 	lastWriteWins bool
 	hasDefaultTTL bool
 	renewsKey     bool // each increment and each set of a counter has a TTL that outlasts the history
-	isMixed       bool // the cluster has a node of the previous release, which withdraws the locks
+	isMixed       bool // the cluster has a node of the previous release, so retries leave no pins
 	isConcurrent  bool // no write is acknowledged before another begins
 	hasFastClocks bool // the IDs come from the future, and later writes have earlier ones
 	isOvertaken   bool // each retry is stored before its first attempt
+	isUnnumbered  bool // no attempt is marked as the first
 	forgetsIDs    bool // one attempt may forget the IDs of all earlier writes
 	keepsActors   bool // a value or increment gets the actor of an earlier attempt that its replica holds
 	hasLateStores bool // a coordinator may receive more records between its read and its write
@@ -107,6 +109,7 @@ type searchAttempt struct {
 	reply       vclock.Token
 	isContinued bool // a later attempt has used its actor
 	forgets     bool
+	pins        bool // it is a retry with a majority
 }
 
 // history is a sequence of attempts, in the order in which they were stored.
@@ -118,6 +121,7 @@ type history struct {
 	majority    replica   // what every read of a majority finds from now on
 	hasMinority bool      // a request has used no majority
 	hasForgot   bool
+	unpinned    set // the writes whose IDs were forgotten by a replica that had received no retry of them
 }
 
 // search holds the state of one enumeration.
@@ -150,7 +154,7 @@ func runSearch(t *testing.T, limit size, b options) *search {
 	}
 	oldest := release.Current
 	if b.isMixed {
-		oldest = release.V07
+		oldest = release.Previous
 	}
 	s.searchCluster = newSearchCluster(t, e, oldest)
 	s.extend(&history{states: []replica{s.empty}, majority: s.empty})
@@ -275,7 +279,7 @@ func (s *search) store(before *history, i int, found, held replica) {
 		}
 	}
 	run := attemptRun{
-		write: w, number: i, isFirst: (w.attempts == 0) != s.isOvertaken, at: timeOfAttempt(h.n),
+		write: w, number: i, isFirst: (w.attempts == 0) != s.isOvertaken && !s.isUnnumbered, at: timeOfAttempt(h.n),
 		found: found, held: held, majority: h.majority, mine: mine, newActor: a.actor, renewsKey: s.renewsKey,
 	}
 	if w.kind.is("L") && w.attempts != 0 {
@@ -284,6 +288,7 @@ func (s *search) store(before *history, i int, found, held replica) {
 	if !s.runAttempt(&run) {
 		return
 	}
+	a.pins = !run.isFirst && w.kind.hasMajority() && !s.isMixed
 	a.actor, a.reply, a.stored = run.actor, run.reply, replica{run.result, held.from | 1<<h.n}
 	for earlier := range h.n {
 		h.attempts[earlier].isContinued = h.attempts[earlier].isContinued || h.attempts[earlier].actor == a.actor
@@ -294,6 +299,16 @@ func (s *search) store(before *history, i int, found, held replica) {
 	if s.forgetsIDs && !h.hasForgot && i > 0 {
 		newest := slices.MaxFunc(h.writes[:i], func(a, b searchWrite) int { return a.id.Compare(b.id) })
 		h.hasForgot, a.forgets, a.stored.contents = true, true, s.forgetIDs(run.result, newest.id.Issued().Add(time.Millisecond))
+		for j := range h.nWrites {
+			if h.writes[j].id.Compare(newest.id) <= 0 {
+				h.unpinned |= 1 << j
+			}
+		}
+		for earlier := range (held.from | found.from).all {
+			if h.attempts[earlier].pins {
+				h.unpinned &^= 1 << h.attempts[earlier].write
+			}
+		}
 		s.addAttempt(h, a)
 	}
 }
@@ -316,6 +331,16 @@ func (s *search) addAttempt(h history, a searchAttempt) {
 	s.histories++
 	s.checkHistory(&h, states[first:])
 	s.extend(&h)
+}
+
+// hasLostEvidence reports whether a key has forgotten a write that has a second attempt, before a retry of it was acknowledged.
+func (h *history) hasLostEvidence() bool {
+	for i := range h.unpinned.all {
+		if h.writes[i].isRetried() {
+			return true
+		}
+	}
+	return false
 }
 
 func (h *history) kindOf(attempt int) kind { return h.writes[h.attempts[attempt].write].kind }
@@ -401,7 +426,11 @@ var searchCases = []searchCase{
 	{"cycles", options{hasFastClocks: true, isConcurrent: true}, size{"o", 3, 6}, nil},
 	{"large values", options{isOvertaken: true}, size{"BD", 3, 4}, []size{{"BOD", 3, 5}}},
 	{"one coordinator", options{hasFastClocks: true, keepsActors: true}, size{"PONTo", 3, 3}, []size{{"PONTo", 3, 4}}},
-	{"forgotten IDs", options{forgetsIDs: true}, size{"O", 3, 4}, []size{{"POo", 3, 4}}},
+	{"forgotten IDs", options{forgetsIDs: true}, size{"OD", 3, 4}, []size{{"POo", 3, 4}, {"OD", 3, 5}}},
+	{"forgotten expiries", options{forgetsIDs: true}, size{"OER", 3, 4}, []size{{"OER", 3, 5}}},
+	{"forgotten renewals", options{forgetsIDs: true, renewsKey: true}, size{"SI", 2, 4}, []size{{"SID", 3, 4}}},
+	{"unnumbered renewals", options{isUnnumbered: true, renewsKey: true, isConcurrent: true}, size{"I", 2, 4}, []size{{"I", 3, 6}}},
+	{"unnumbered overwrites", options{isUnnumbered: true, forgetsIDs: true}, size{"OD", 2, 4}, []size{{"POD", 3, 4}}},
 	{"forgotten fast IDs", options{forgetsIDs: true, hasFastClocks: true}, size{"O", 3, 4}, []size{{"Oo", 3, 5}}},
 	{"last write wins", options{lastWriteWins: true}, size{"ODo", 3, 3}, []size{{"ODodI", 3, 4}}},
 	{"counters", options{keepsActors: true}, size{"SDIi", 3, 3}, []size{{"SODIi", 3, 4}}},
@@ -419,7 +448,7 @@ var searchCases = []searchCase{
 	{"deletes with old contexts", options{isSequence: true}, size{"MUOX", 4, 4}, nil},
 	{"deletes beside increments", options{isSequence: true}, size{"UIX", 3, 4}, nil},
 	{"locks", options{isSequence: true, isOvertaken: true}, size{"TLL", 3, 5}, nil},
-	{"locks beside 0.7", options{isSequence: true, isOvertaken: true, isMixed: true}, size{"TLL", 3, 5}, nil},
+	{"beside the previous release", options{forgetsIDs: true, isMixed: true}, size{"OD", 3, 4}, nil},
 }
 
 // TestEveryHistory checks the guarantees of leaderless writes on every small history, and prints the shortest that
