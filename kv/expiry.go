@@ -130,7 +130,7 @@ func (r Record) putExpiry(end int64, mark []Meta, by Author) (Record, vclock.Dot
 		mark = []Meta{{Name: minorityField, Value: strconv.FormatUint(uint64(first), 10)}}
 	}
 	s := newExpirySibling(end, setAt)
-	s.Meta = mark
+	s.Meta, s.WriteID = mark, by.ExpiryID
 	return by.putSibling(r.Replace(isReplaced), s)
 }
 
@@ -424,8 +424,12 @@ func (r Record) cutAt(since HLC) Record {
 // Before returns r without the siblings that were written before the given time. Its purpose is to clear
 // expired data from a collection item, such as a set member. Call it ahead of every write to an item, with
 // the time at which the item's key last expired ([Record.Over]).
+//
+// If the key has expired between two attempts at a write, both stay, because removing one would remove the other.
 func (r Record) Before(since HLC) Record {
-	old := func(v Version) bool { return v.Value.Stamp < since }
+	old := func(v Version) bool {
+		return v.Value.Stamp < since && !slices.ContainsFunc(r.Live, func(w Version) bool { return w.Value.Stamp >= since && sameWrite(v, w) })
+	}
 	if !slices.ContainsFunc(r.Live, old) {
 		return r
 	}

@@ -109,6 +109,8 @@ type Author struct {
 	//   - Forget is a cutoff time. The record drops the write ids that were issued earlier.
 	WriteID       WriteID
 	First, Forget time.Time
+	// ExpiryID is the write ID for an expiry that the write sets, or zero: see [NameExpiry].
+	ExpiryID WriteID
 }
 
 // Apply applies op to r and returns the new record. r is the record of the key or, if op.Item is set, of that

@@ -59,11 +59,11 @@ func isFlagMarker(c vclock.Clock, d vclock.Dot) bool {
 	return d.IsMarker() && c.Counter(d.Actor^flagMask) != 0
 }
 
-// ClockSize returns the number of entries in the version vector, without the markers that hold flags or mark TTLs.
+// ClockSize returns the number of entries in the version vector, without the markers that hold flags or pins, or mark TTLs.
 func (r Record) ClockSize() int {
 	n := len(r.Clock)
 	for _, d := range r.Clock {
-		if d.Actor == valueTTLs || isFlagMarker(r.Clock, d) {
+		if d.Actor == valueTTLs || isPinMarker(d) || isFlagMarker(r.Clock, d) {
 			n--
 		}
 	}
@@ -114,9 +114,9 @@ func compareOverwrites(v, w *Version) int {
 // ListHidden returns the dots of the values that concurrent overwrites hide. They must be removed no later than the
 // value that hides them, or its write ID.
 func (r Record) ListHidden() (dots []vclock.Dot) {
-	for i := range r.Live {
-		if r.isHidden(&r.Live[i], r.Notes.getCut()) {
-			dots = append(dots, r.Live[i].Dot)
+	for i := range r.Live { // a value that has expired with the key hides none that was written afterwards
+		if v := &r.Live[i]; r.isHidden(v, r.Notes.getCut()) && (r.Told() == 0 || r.isHidden(v, r.ExplicitOver(v.Value.Stamp))) {
+			dots = append(dots, v.Dot)
 		}
 	}
 	return dots

@@ -53,7 +53,7 @@ func (r Record) Reaped(p Reaping) Record {
 	case len(out.Live) == 0 && len(out.IDs) == 0 && out.LastAnswered().IsZero() && p.Cut == 0:
 		return Record{}
 	case p.Fold:
-		out.Clock = out.foldClock(p.Totals)
+		out.Clock = out.withSettled(out.lastPin()).foldClock(p.Totals)
 		out = out.foldNotes(r.Clock)
 	}
 	second := r.Mine.ListActors()[1]
@@ -80,7 +80,7 @@ func (r Record) foldClock(totals []vclock.Actor) vclock.Clock {
 		}
 	}
 	if len(r.IDs) > 0 || !r.LastAnswered().IsZero() { // the latest retry may be as recent as they are
-		needed = append(needed, clientRetries, nodeRetries, earlyRetries, keptRetries, restorable)
+		needed = append(needed, clientRetries, nodeRetries, earlyRetries, keptRetries, restorable, settledPins)
 	}
 	if r.hasMarked() {
 		needed = append(needed, valueTTLs)
@@ -112,8 +112,9 @@ func (r Record) TrimmedFor(next Record) Record {
 	return r.dropReleased(next.LatestStamp())
 }
 
-// dropReleased removes the clock entries that garbage collection has released for a write with the given timestamp.
+// dropReleased removes the settled pins, and the clock entries that garbage collection has released for a write with the given timestamp.
 func (r Record) dropReleased(stamp HLC) Record {
+	r = r.withoutSettledPins()
 	old := r.Clock
 	r.Clock = old.WithoutRetired(func(entry vclock.Dot, state vclock.Retirement) bool {
 		return state.Released && !state.At.After(stamp.Time()) && !r.UsesActor(entry.Actor)

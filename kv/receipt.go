@@ -90,19 +90,28 @@ func (r Record) Honour(receipt Record) Record {
 	if len(all) < 2 || r.Home != nil {
 		return r
 	}
+	timely := receipt.Before(Instant(receipt.Clock.MarkerTime(expiredAttempts).UnixMilli())).Increments()
+	isRemoved := slices.ContainsFunc(timely, func(i Increment) bool { return r.Clock.Covers(i.Dot) && !r.countsIncrement(i.Dot) })
 	var n Notes
-	if slices.ContainsFunc(all, func(i Increment) bool { return r.Clock.Covers(i.Dot) && !r.countsIncrement(i.Dot) }) {
-		for _, i := range all {
-			n.Void = append(n.Void, Repeated{Increment: i})
-		}
-		return r.addNotes(&n)
-	}
 	twins := make([]vclock.Dot, 0, len(all))
 	for _, i := range all {
+		if isRemoved || !slices.Contains(timely, i) {
+			n.Void = append(n.Void, Repeated{Increment: i})
+			continue
+		}
 		if len(twins) > 0 {
 			n.Void = append(n.Void, Repeated{Increment: i, Twins: slices.Clip(twins)})
 		}
 		twins = append(twins, i.Dot)
 	}
 	return r.addNotes(&n)
+}
+
+// WithExpiredAttempts notes in the receipt r that a retry has found its counter expired at the given time. [Record.Honour] then
+// cancels the earlier attempts. Otherwise one of them could take the retry's place, and the increment would be lost.
+func (r Record) WithExpiredAttempts(expiry HLC) Record {
+	if expiry != 0 {
+		r.Clock = r.Clock.WithMarker(expiredAttempts, expiry.Time())
+	}
+	return r
 }

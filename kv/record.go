@@ -177,7 +177,7 @@ func (r Record) Covers(o Record) bool {
 	if slices.ContainsFunc(r.Live, func(v Version) bool { return o.Replaced(v.Dot) }) {
 		return false
 	}
-	if _, partial := r.findPartlyReplaced(o.Live); partial {
+	if _, partial := r.findPartlyReplaced(o.Live); partial || r.holdsVoided(o) {
 		return false
 	}
 	return r.coversIDs(o.IDs) && (isPlain(&o) || r.coversCounters(o))
@@ -213,7 +213,7 @@ func (r Record) Put(s Sibling, seen vclock.Clock, session uint64, mint func() vc
 	var dot vclock.Dot
 	out.Set, dot = r.Set.Write(seen, out.Mine.Actor, s)
 	out.NMax = max(r.NMax, s.N)
-	if !s.WriteID.IsZero() {
+	if !s.WriteID.IsZero() && s.Kind != KindEnd { // only a pin remembers an expiry's ID, which keeps renewals cheap
 		out.IDs, out.IDFloor = mergeIDs(r, Record{IDs: []IssuedID{{ID: s.WriteID, Dots: []vclock.Dot{dot}}}})
 	}
 	if slices.ContainsFunc(out.Clock, vclock.Dot.IsMarker) {
@@ -361,11 +361,11 @@ func (r Record) dropRetries(previous ...[]Version) Record {
 
 // findPartlyReplaced looks for an overwritten write that survives through its retry. A retry can store a
 // second copy of a write, and a later writer may replace only one copy. The function returns the id of a
-// write that has an overwritten copy in previous and a live copy in r.
+// write that has an overwritten copy in previous and a live copy in r. It leaves expiries to [Record.voids].
 func (r Record) findPartlyReplaced(previous []Version) (id WriteID, ok bool) {
 	for i := range previous { // this runs on every merge, so avoid copying the large siblings
 		v := &previous[i]
-		if !v.Value.WriteID.IsZero() && r.holdsOtherAttempt(v) && r.Replaced(v.Dot) {
+		if !v.Value.WriteID.IsZero() && v.Value.Kind != KindEnd && r.holdsOtherAttempt(v) && r.Replaced(v.Dot) {
 			return v.Value.WriteID, true
 		}
 	}

@@ -16,16 +16,18 @@ import (
 //
 // Refusing every first attempt with such an old id would lock clients with slow clocks out of busy keys. So a record also keeps the
 // time of its latest retry, and only the ids up to that time are in doubt. A home keeps it in [Home.Dropped]. Leaderless writes keep it
-// as a marker in the version vector, which every release merges by its maximum.
+// as a marker in the version vector, which every release merges by its maximum. Those with a majority leave a pin instead (see pin.go).
 
 // The actors of the markers. The ids that nodes issue have their own, so that a client's retries never fail a write without an id.
 const (
-	clientRetries vclock.Actor = 0x7265_7472_6965_6421
-	nodeRetries   vclock.Actor = clientRetries + 1
-	earlyRetries  vclock.Actor = clientRetries + 2 // see [Record.WithEarlyRetry]
-	keptRetries   vclock.Actor = clientRetries + 3 // see [Record.dropMergedRetries]
-	restorable    vclock.Actor = clientRetries + 4 // see [Record.WithRestorable]
-	notices       vclock.Actor = clientRetries + 5 // see [Record.WithNotice]
+	clientRetries   vclock.Actor = 0x7265_7472_6965_6421
+	nodeRetries     vclock.Actor = clientRetries + 1
+	earlyRetries    vclock.Actor = clientRetries + 2 // see [Record.WithEarlyRetry]
+	keptRetries     vclock.Actor = clientRetries + 3 // see [Record.dropMergedRetries]
+	restorable      vclock.Actor = clientRetries + 4 // see [Record.WithRestorable]
+	notices         vclock.Actor = clientRetries + 5 // see [Record.WithNotice]
+	settledPins     vclock.Actor = clientRetries + 6 // see [Record.SettlePins]
+	expiredAttempts vclock.Actor = clientRetries + 7 // see [Record.WithExpiredAttempts]
 )
 
 // forwardingTag ends each id from [NewForwardingID]. A client's id may have it too, which only selects the other marker.
@@ -89,7 +91,11 @@ func (r Record) hasRetrySince(marker vclock.Actor, id WriteID) bool {
 
 // MayHaveLeaderlessRetry reports whether a retry of the request with the given id may have written r without a home.
 func (r Record) MayHaveLeaderlessRetry(id WriteID) bool {
-	return r.hasRetrySince(chooseRetryMarker(id), id) || r.hasRetrySince(earlyRetries, id)
+	return r.mayHaveTimelyRetry(id) || r.hasRetrySince(earlyRetries, id)
+}
+
+func (r Record) mayHaveTimelyRetry(id WriteID) bool {
+	return r.mayHaveHadPin(id) || r.hasRetrySince(chooseRetryMarker(id), id)
 }
 
 // MayHaveForgottenRetry reports whether a retry of the request with the given id may have written r, although r no longer has the id.
@@ -100,7 +106,7 @@ func (r Record) MayHaveForgottenRetry(id WriteID, now time.Time) bool {
 	}
 	early := r.Clock.MarkerTime(earlyRetries)
 	countsEarly := !early.After(now) || early.Equal(id.Issued()) || id.Issued().Sub(now) > MaxClientLead
-	return r.DroppedAnswer(markRetry(id)) || r.hasRetrySince(chooseRetryMarker(id), id) || (countsEarly && r.hasRetrySince(earlyRetries, id))
+	return r.DroppedAnswer(markRetry(id)) || r.mayHaveTimelyRetry(id) || (countsEarly && r.hasRetrySince(earlyRetries, id))
 }
 
 // WithNotice returns r with a notice that the write with the given ID is about to be replaced. It informs the write's
@@ -139,7 +145,7 @@ func nameNotice(id WriteID) WriteID {
 //
 // The two stay as siblings, and a marker exempts them in later merges too.
 func (r Record) dropMergedRetries(a, b Record) Record {
-	out := r.dropRetries(a.Live, b.Live)
+	out := r.dropVoided(a, b).dropRetries(a.Live, b.Live)
 	switch {
 	case out.hasData() && !r.losesBothSides(a, b, out), !a.hasData(), !b.hasData(), r.hasTombstone():
 		return out
@@ -182,7 +188,7 @@ func (r Record) chooseRestored(a, b Record) (Version, bool) {
 }
 
 // WithRestorable lets merges restore the values of r that are written until the given time: see
-// [Record.chooseRestored]. The cluster must have no node of release 0.7, which withdraws a lock without leaving a
+// [Record.chooseRestored]. Older records lack the marker, because release 0.7 withdrew a lock without leaving a
 // tombstone. Two rivals that have both withdrawn would look like the end of a cycle.
 func (r Record) WithRestorable(until time.Time) Record {
 	r.Clock = r.Clock.WithMarker(restorable, until)

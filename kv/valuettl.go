@@ -2,7 +2,6 @@ package kv
 
 import (
 	"slices"
-	"time"
 
 	"github.com/starling-kv/starling/vclock"
 )
@@ -166,16 +165,9 @@ func (by Author) ExtendExpiry(old, next Record, valueEnd int64) Record {
 
 // putImpliedExpiry adds an expiry that a put or delete has derived from a value's TTL. Like a default, it yields to a concurrent
 // value with a longer TTL.
-//
-// The expiries of all attempts share a write ID, so one that returns from an unreachable replica is dropped if another has been
-// replaced. It differs from the ID of the value or tombstone, whose replacement must not remove the expiry.
 func (by Author) putImpliedExpiry(r Record, end int64, setAt HLC) Record {
 	s := newExpirySibling(end, setAt)
-	if s.Meta = defaultMark; !by.WriteID.IsZero() && !by.Home {
-		s.WriteID = by.WriteID
-		s.WriteID[9] ^= 0xff
-	}
-	s.N, s.Stamp = by.N, by.Stamp
-	r, _ = r.Put(s, nil, by.Session, by.Mint, time.Time{})
+	s.Meta, s.WriteID = defaultMark, by.ExpiryID
+	r, _ = by.putSibling(r, s)
 	return r
 }

@@ -13,6 +13,9 @@ import (
 // ErrUnconfirmedExpiry matches the refusal of a write that depends on an expiry which too few replicas have confirmed.
 var ErrUnconfirmedExpiry = errors.New("the key seems to have expired, but a replica that did not reply may have extended its TTL")
 
+// ErrTooManyRetries matches the refusal of a retry for which a key has no room to keep evidence.
+var ErrTooManyRetries = errors.New("too many retried writes to the key await an unreachable replica")
+
 // ErrBusyHome matches the error of a home that is healthy, but cannot serve a request now. The sender does not fail over
 // to another replica. It does fail over after other overload errors, which may mean that the home's disk hangs.
 var ErrBusyHome = errors.New("the home of the key is busy")
@@ -28,7 +31,7 @@ var ErrRivalHomes = errors.New("several nodes take themselves for the home of th
 
 // causes lists the conditions that nodes must tell apart although they share an error code. On the wire, the text of the
 // cause starts the error's message, so these texts must never change.
-var causes = []error{ErrUnconfirmedExpiry, ErrBusyHome, ErrRivalHomes}
+var causes = []error{ErrUnconfirmedExpiry, ErrTooManyRetries, ErrBusyHome, ErrRivalHomes}
 
 // causedError is a client's error that also matches one of the causes.
 type causedError struct {

@@ -13,6 +13,8 @@ func TestCausesSurviveTheWire(t *testing.T) {
 	for text, want := range map[string]error{
 		"the key seems to have expired, but a replica that did not reply may have extended its TTL": ErrUnconfirmedExpiry,
 
+		"too many retried writes to the key await an unreachable replica": ErrTooManyRetries,
+
 		"the home of the key is busy":                           ErrBusyHome,
 		"several nodes take themselves for the home of the key": ErrRivalHomes,
 

@@ -13,10 +13,10 @@ import (
 // maxWriteIDAhead is generous, because write IDs come from the clocks of clients.
 const maxWriteIDAhead = 24 * time.Hour
 
-// EncodeRecord returns a record as it crosses a link. Each cluster has its own replication factor.
+// EncodeRecord returns a record as it crosses a link. Each cluster has its own replication factor and pins.
 func EncodeRecord(r kv.Record) []byte {
 	r.NMax = 1
-	return kv.AppendRecord(nil, r)
+	return kv.AppendRecord(nil, r.WithoutPins())
 }
 
 // DigestRecord returns a hash that is equal for equal records in all clusters.

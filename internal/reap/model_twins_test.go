@@ -43,8 +43,8 @@ type twins struct {
 	mostlyAdds bool
 	// noItems is set if the key has no collection items.
 	noItems bool
-	// marksTTL is set if a value's TTL ends only that value.
-	marksTTL bool
+	// isUpgraded is set if a value's TTL ends only that value.
+	isUpgraded bool
 }
 
 type operation int
@@ -73,7 +73,7 @@ func newTwins(t *testing.T, seed uint64, f flaw, views []ring.View) *model {
 	own := modelKey(0)
 	m.twins = &twins{
 		keys:    []kv.Key{own, own.Of(kv.ItemSet, "x"), own.Of(kv.ItemHash, "y")},
-		expires: m.oneIn(2), writesAll: m.oneIn(2), mostlyAdds: m.oneIn(2), noItems: m.oneIn(3), marksTTL: seed%2 == 1,
+		expires: m.oneIn(2), writesAll: m.oneIn(2), mostlyAdds: m.oneIn(2), noItems: m.oneIn(3), isUpgraded: seed%2 == 1,
 	}
 	return m
 }
@@ -202,7 +202,7 @@ func (n *modelNode) applyOp(d clientOp, again bool) {
 		{&at.record, &receiptCopy.record, new(n.slots[own].record)}, {&at.twin, &receiptCopy.twin, new(n.slots[own].twin)},
 	} {
 		n.minted = minted
-		by := kv.Author{N: 1, Stamp: stamp, Session: n.session, Mint: n.newActor, MarksTTL: n.twins.marksTTL}
+		by := kv.Author{N: 1, Stamp: stamp, Session: n.session, Mint: n.newActor, MarksTTL: n.twins.isUpgraded}
 		d.applyTo(world.r, world.receiptCopy, *world.own, by, again)
 	}
 	n.logf("%d does %+v: %+v, or %+v", n.id, d, at.record, at.twin)

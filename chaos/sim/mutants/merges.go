@@ -19,11 +19,10 @@ func cycleBugs() []plantedBug {
 	const noCycle, staysDeleted = "writes with a majority never replace each other", "deleted data stays deleted"
 	return []plantedBug{
 		bySearch.plant("cycle: a merge restores no value", neverEmpty, merge, "return v, ok && ", "return v, false && ok && "),
-		bySearch.plant("cycle: a retry does not allow restoring", neverEmpty, retry, "if in.isUpgraded {", "if false {"),
+		bySearch.plant("cycle: a retry does not allow restoring", neverEmpty, retry, "r = r.WithRestorable(", "_ = r.WithRestorable("),
 		bySearch.plant("cycle: a later merge drops what was kept", neverEmpty, merge, "return r.Clock.Counter(keptRetries) != 0 &&", "return false &&"),
 		site{"./kv", "TestCycleBesideSharedSibling"}.plant("cycle: a shared sibling counts as a successor", "an acknowledged write is not lost",
 			merge, "return losesOwn(a, b) && ", "return false && losesOwn(a, b) && "),
-		bySearch.plant("cycle: a merge restores a value beside release 0.7", staysWithdrawn, retry, "if in.isUpgraded {", "if true {"),
 		bySearch.plant("cycle: a withdrawal leaves no tombstone", staysWithdrawn,
 			"coordinator/internal/write/mutator.go", "next = m.author.NoteWithdrawal(next)", "_ = next"),
 		site{"./kv", "TestExpiryAfterDeleteRestoresNothing"}.plant("cycle: an expiry replaces a tombstone", staysDeleted,
@@ -66,7 +65,6 @@ func hidingBugs() []plantedBug {
 		scene.plant("hiding: a conditional overwrite competes", keepsSiblings, overwrite, " && in.Condition.IsZero()\n", "\n"),
 		scene.plant("hiding: an overwrite with its own n competes", keepsSiblings, overwrite, "in.hasBucketN && ", ""),
 		unit.plant("hiding: an overwrite in a linked bucket competes", keepsSiblings, overwrite, "!in.isLinked && ", ""),
-		unit.plant("hiding: an overwrite beside release 0.7 competes", "all nodes show the same ETag", overwrite, "&& in.isUpgraded\n", "\n"),
 		bySearch.plant("hiding: forgetting an ID uncovers a value", staysHidden, "kv/record.go", "len(hidden) > len(out.ListHidden())", "len(hidden) < 0"),
 		site{"./internal/reap", "TestCollectionUncoversNoValue"}.plant("hiding: garbage collection takes the winner first", staysHidden,
 			"internal/reap/rules.go", "ok && len(hidden) > 0", "ok && len(hidden) < 0"),

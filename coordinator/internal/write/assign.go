@@ -81,7 +81,8 @@ func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vcl
 		return Assignment{}, err
 	case !earlier.IsZero():
 		base.NMax = max(base.NMax, uint8(in.MaxN))
-		return Assignment{record: base, dot: earlier, token: in.tokenAfter(base, earlier, now), repeated: true}, nil
+		base, err = in.pin(base, 0, now)
+		return Assignment{record: base, dot: earlier, token: in.tokenAfter(base, earlier, now), repeated: true}, err
 	}
 	values := base.View(in.policy.IsLWW(), now).Values()
 	if err := in.checkCondition(values); err != nil {
@@ -95,7 +96,7 @@ func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vcl
 	s.Expires = in.followMissedExpiry(live, &s)
 	rest, seen := in.dropReplaced(live, s.Stamp)
 	next, dot := rest.Put(s, seen, incarnation, mint, in.forgetBefore(now))
-	if s.Expires != 0 && in.marksTTL {
+	if s.Expires != 0 && in.isUpgraded {
 		next = next.WithValueTTL(s.Stamp)
 	}
 	if in.mayHideRivals() {
@@ -104,7 +105,7 @@ func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vcl
 	next = in.markRetry(in.replaceRetries(next))
 	maxSiblings := cmp.Or(in.maxSiblings, message.SiblingsMax)
 	if in.protectsExpiry(live) && in.mayLeaveData(next) {
-		by := kv.Author{N: s.N, Stamp: s.Stamp, Session: incarnation, Mint: mint, WriteID: in.WriteID, Home: in.AtHome.Home != nil}
+		by := kv.Author{N: s.N, Stamp: s.Stamp, Session: incarnation, Mint: mint, ExpiryID: in.nameExpiry(base)}
 		if in.Tombstone {
 			next = in.carryExpiry(by, live, next)
 		} else {
@@ -116,7 +117,8 @@ func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vcl
 	if err := checkKeyLimits(in.Key, base, next, maxSiblings); err != nil && !in.isMajorityOverwrite() {
 		return Assignment{}, err
 	}
-	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
+	next, err = in.pin(next, 0, now)
+	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, err
 }
 
 // dropReplaced is [Request.dropOverwritten] for a write with the given timestamp, and decides whether the key's expiry stays.

@@ -69,6 +69,8 @@ func (wr *Writer) assignVersion(ctx context.Context, pl quorum.Plan, in Request,
 		}
 		if missing, ok := errors.AsType[*message.MissingBlobsError](err); ok {
 			blobs, err = wr.fetchBlobs(ctx, pl, &in, &reads, blobs, missing.Dots)
+		} else if many, ok := errors.AsType[*manyPinsError](err); ok {
+			err = wr.readAllReplicas(ctx, pl, &in, many)
 		} else {
 			err = wr.planNextRead(ctx, &in, &reads, err)
 		}

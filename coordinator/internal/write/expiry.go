@@ -161,6 +161,6 @@ func (m *mutator) lacksRenewal(held []kv.Record) bool {
 	isLaterAttempt := func(v kv.Version) bool {
 		return v.Value.Stamp > latest && (v.Value.WriteID == m.WriteID || v.Value.Kind == kv.KindReceipt)
 	}
-	return !held[0].HasUnrecordedExpiry(m.author.Stamp) &&
+	return !held[0].HasUnrecordedExpiry(m.author.Stamp) && !held[0].HasPin(m.WriteID) &&
 		slices.ContainsFunc(held[1:], func(r kv.Record) bool { return slices.ContainsFunc(r.Live, isLaterAttempt) })
 }

@@ -121,7 +121,7 @@ func (rep *Replication) MakeStep(at message.SlotState) error {
 	rep.Request.ClockOffset = rep.wr.pool.Clock.Ahead()
 	rep.Request.AtHome.setTime(rep.wr.pool)
 	rep.Request.isEarlyRetry = !rep.Request.Fresh && rep.wr.isEarly(rep.Request.AtHome.RetryID)
-	rep.Request.marksTTL = rep.wr.pool.OldestRelease() >= release.V09
+	rep.Request.isUpgraded = rep.wr.pool.OldestRelease() >= release.V09
 	if err := rep.findRemainderAtHome(at.Records[0]); err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 package write
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -128,7 +129,7 @@ func (leaderless) decide(rep *Replication, at message.SlotState) error {
 		return err
 	}
 	rep.Request.ClockOffset = rep.wr.pool.Clock.Ahead()
-	if err := rep.findRemainder(at.Records[0]); err != nil {
+	if err := cmp.Or(rep.Request.checkReadIsRecent(at.Records[0], rep.wr.pool.Clock.Time()), rep.findRemainder(at.Records[0])); err != nil {
 		return err
 	}
 	if len(rep.Request.Ops) > 0 {

@@ -32,11 +32,10 @@ func (in *Request) isMajorityOverwrite() bool {
 }
 
 // mayHideRivals reports whether the write's value gets the flag of [kv.Record.WithOverwrite]. A context or a condition
-// asks for siblings. With its own n or in a linked bucket, a write can miss another that has ended long ago. A node of
-// release 0.7 would show other values, and so refuse the ETags of the upgraded nodes.
+// asks for siblings. With its own n or in a linked bucket, a write can miss another that has ended long ago.
 func (in *Request) mayHideRivals() bool {
 	isBlind := (in.isMajorityOverwrite() || in.isMajorityValueChange()) && len(in.Token.Seen) == 0 && in.Condition.IsZero()
-	return isBlind && !in.Tombstone && in.policy == bucket.Siblings && in.hasBucketN && !in.isLinked && in.isUpgraded
+	return isBlind && !in.Tombstone && in.policy == bucket.Siblings && in.hasBucketN && !in.isLinked
 }
 
 // isRetryableOverwrite reports whether the write is an overwrite that may have several attempts, and has no condition that names
@@ -174,14 +173,14 @@ func (wr *Writer) writeBackAndRead(ctx context.Context, pl quorum.Plan, in *Requ
 // that can still be retried can be part of a cycle, so the record is empty if a majority knows all of those.
 //
 // A large value is not copied only to be replaced. The replicas get a notice instead, for which a retry that cannot find
-// the value is refused. Release 0.7 ignores notices, so beside it a put copies the value after all.
+// the value is refused.
 func (in *Request) planWriteBack(now time.Time) read.WriteBack {
 	found := in.PreRead
 	back := read.WriteBack{Source: found, Latest: found.Replies, Drains: !in.NeedsSpace()}
 	if !in.needsMajority() {
 		return back
 	}
-	usesNotices := found.HasUnsettledLargeValue() && (in.isUpgraded || in.OnlyRemoves())
+	usesNotices := found.HasUnsettledLargeValue()
 	for _, id := range found.ListUnsettledIDs() {
 		switch {
 		case now.Sub(id.Issued().Add(in.ClockOffset)) > message.WriteIDMemory:

@@ -226,14 +226,14 @@ func TestOverwriteNeedsEachRule(t *testing.T) {
 
 func TestOverwritesThatKeepSiblings(t *testing.T) {
 	for name, c := range map[string]struct {
-		isLinked, isUpgraded bool
-		want                 int
-	}{"ordinary": {false, true, 1}, "linked bucket": {true, true, 2}, "beside release 0.7": {false, false, 2}} {
+		isLinked bool
+		want     int
+	}{"ordinary": {false, 1}, "linked bucket": {true, 2}} {
 		replicas := [2]testReplica{{}, {minted: 100}}
 		for i := range replicas {
 			in := putOf("v")
 			in.N, in.W, in.policy, in.Overwrite = 3, quorum.Quorum, bucket.Siblings, true
-			in.hasBucketN, in.isLinked, in.isUpgraded = true, c.isLinked, c.isUpgraded
+			in.hasBucketN, in.isLinked = true, c.isLinked
 			replicas[i].mustAssign(t, in)
 		}
 		if got := replicas[0].record.Merge(replicas[1].record).View(false, baseTime).Count(); got != c.want {

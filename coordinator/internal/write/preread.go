@@ -31,6 +31,11 @@ type readPlan struct {
 type readProgress struct {
 	// PreRead is the result of reading other replicas before the write, or nil.
 	PreRead *read.Result
+	// readBegan is when that read began, in hybrid time, and hasReadAgain says that it has replaced an outdated one.
+	readBegan    time.Time
+	hasReadAgain bool
+	// allReplicas is the result of a read that serves only to settle pins, or nil.
+	allReplicas *read.Result
 	// ReadAll says that PreRead has the replies of all n replicas.
 	ReadAll bool
 	// Searched says that the write must go ahead with what it has found: see errUnseen.
@@ -86,6 +91,8 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 	switch {
 	case errors.Is(refusal, errUnseen):
 		plan.query = in.askAllReplicas(plan.query, now)
+	case errors.Is(refusal, errOutdatedRead):
+		in.hasReadAgain = true
 	case errors.Is(refusal, errUnconfirmedValues):
 		in.confirmsValues, plan.query.CountSelf = true, 0
 	case errors.Is(refusal, errExpired):
@@ -138,6 +145,7 @@ func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, pl
 		q.ItemQuery, q.CountSelf = in.ItemsToRead(), 0
 		q.ItemQuery.Counts = message.ItemKinds
 	}
+	in.readBegan = wr.pool.Clock.Time()
 	found, err := wr.readBeforeWrite(ctx, pl, in, q)
 	if err == nil && in.countsItems() {
 		in.left = wr.countRemainder(ctx, in, found, q.LocalOnly)
@@ -262,8 +270,7 @@ func (in *Request) hasReadQuorum() bool {
 	return in.PreRead != nil && in.PreRead.Recount(in.PreReadCount()).Progress() == quorum.Reached
 }
 
-// measureReach returns which replicas a mutation has read. With local_quorum it seldom waits for a majority, so it keeps
-// the rules of release 0.7 until all nodes know the new ones.
+// measureReach returns which replicas a mutation has read.
 func (in *Request) measureReach() kv.Reach {
 	switch {
 	case in.PreRead == nil || in.needsMajority() || in.PreRead.Recount(quorum.Quorum).Progress() == quorum.Reached:
@@ -272,10 +279,8 @@ func (in *Request) measureReach() kv.Reach {
 		return kv.ReachMajority
 	case !in.W.IsLocal():
 		return kv.ReachMinority
-	case in.isUpgraded:
-		return kv.ReachZone
 	}
-	return kv.ReachMajority
+	return kv.ReachZone
 }
 
 // readBeforeWrite reads the replicas on which a write depends. If the request has chosen its own n, the read includes the quorum of

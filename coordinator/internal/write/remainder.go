@@ -62,7 +62,7 @@ func (in *Request) hasCheckedItems() bool {
 
 // needsRemainder reports whether the write must know the key's collections if the key expires.
 func (in *Request) needsRemainder() bool {
-	return in.deletesValue() || (in.marksTTL && in.setsValueTTL())
+	return in.deletesValue() || (in.isUpgraded && in.setsValueTTL())
 }
 
 // countsItems reports whether the next read before the write counts the key's items.
@@ -96,7 +96,7 @@ func (in *Request) carryExpiry(by kv.Author, old, next kv.Record) kv.Record {
 // context the put carries, the two are concurrent and the later time wins: see [Request.missesExpiry].
 func (in *Request) followMissedExpiry(live kv.Record, s *kv.Sibling) int64 {
 	isUnseen := func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd && !in.Token.Seen.Covers(v.Dot) }
-	if s.Expires == 0 || !in.marksTTL || in.Overwrite || len(in.Token.Seen) == 0 || !slices.ContainsFunc(live.Live, isUnseen) {
+	if s.Expires == 0 || !in.isUpgraded || in.Overwrite || len(in.Token.Seen) == 0 || !slices.ContainsFunc(live.Live, isUnseen) {
 		return s.Expires
 	}
 	if end := live.ExplicitEnd(); live.Overridden(s.Stamp.Time()) && (end == 0 || end > s.Expires) {

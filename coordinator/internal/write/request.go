@@ -59,8 +59,7 @@ type Request struct {
 	factors     bucket.Factors
 	isLinked    bool // the bucket is linked to another cluster: see links.go
 	hasBucketN  bool // the request has not chosen another n
-	isUpgraded  bool // no node runs release 0.7
-	marksTTL    bool // no node runs release 0.8: see [kv.Record.WithValueTTL]
+	isUpgraded  bool // no node runs release 0.8
 	// defaultR is the r of an ordinary read. It is set only for the clients' delete: see [Request.planDeleteRead].
 	defaultR quorum.Count
 
@@ -79,8 +78,6 @@ func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Reque
 	}
 	if r.Clock != 0 {
 		in.forwardedAt = r.Clock.Time()
-	} else if r.Fence.Digest != 0 { // a node of release 0.7 sends no time until it knows that all others run that release
-		in.forwardedAt = r.Put.WriteID.Issued()
 	}
 	return in
 }
@@ -89,8 +86,7 @@ func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Reque
 func (wr *Writer) beginAttempt(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Request {
 	in := NewRequest(r, pl, b)
 	in.ClockOffset, in.isEarlyRetry = wr.pool.Clock.Ahead(), !in.Fresh && wr.isEarly(in.WriteID)
-	in.hasBucketN, in.isUpgraded = pl.N == b.NOrDefault(wr.pool.Defaults.N), wr.pool.OldestRelease() >= release.V08
-	in.marksTTL = wr.pool.OldestRelease() >= release.V09
+	in.hasBucketN, in.isUpgraded = pl.N == b.NOrDefault(wr.pool.Defaults.N), wr.pool.OldestRelease() >= release.V09
 	if in.Tombstone && in.Overwrite && in.Condition.IfMatchAny && !in.Sloppy && !b.HasHomes {
 		if defaults, err := wr.pool.ResolveOptions(in.Key, message.Options{N: in.N}); err == nil { // Admit has reported any error
 			in.defaultR = defaults.R

@@ -176,13 +176,43 @@ var errUnseen = errors.New("the write depends on what other replicas hold")
 // needsOtherReplicas reports whether the local record is not enough for the write.
 func (in *Request) needsOtherReplicas(base kv.Record, now time.Time) bool {
 	return !base.Clock.Dominates(in.Token.Seen) || in.mayRestartTTL(now) || in.isLongDelayed(now) ||
-		(in.isRetryableOverwrite() && in.mayBeLate(base, now))
+		in.replacesForgottenAttempt(base, now) || (in.isRetryableOverwrite() && in.mayBeLate(base, now))
+}
+
+// replacesForgottenAttempt reports whether the client's context names a value in base that only some replicas had, and whose ID
+// the record forgets. The others may hold a retry of that write, which must be replaced too.
+func (in *Request) replacesForgottenAttempt(base kv.Record, now time.Time) bool {
+	return slices.ContainsFunc(in.Token.Attempts, func(a vclock.Attempt) bool {
+		id := kv.WriteID(a.WriteID)
+		return base.Holds(a.Dot) && (id.Compare(base.IDFloor) <= 0 || id.Issued().Before(in.forgetBefore(now)))
+	})
 }
 
 // isLongDelayed reports whether a write with a majority is old enough to have been retried, replaced and forgotten while this node was
 // paused. Only the other replicas can tell, and they would take it for a new value.
 func (in *Request) isLongDelayed(now time.Time) bool {
 	return in.mayBeOlderThan(time.Second, now) && in.needsMajority()
+}
+
+// errOutdatedRead says that the write must search the other replicas for its ID once more.
+var errOutdatedRead = errors.New("another attempt may have expired since the replicas were read")
+
+// checkReadIsRecent keeps a write with a majority from being stored after another attempt at it has expired. own is the key's
+// local record. Without this check:
+//
+//  1. An attempt reads the replicas, and its node is paused.
+//  2. A retry is acknowledged, and the key expires.
+//  3. The node resumes. The attempt's timestamp is later than the expiry, so the data returns.
+//
+// The write reads again only once, or a slow network would make it fail.
+func (in *Request) checkReadIsRecent(own kv.Record, now time.Time) error {
+	if in.PreRead == nil || in.hasReadAgain || in.WriteID.IsZero() || !in.needsMajority() {
+		return nil
+	}
+	if now.Sub(in.readBegan) >= message.MinTTL || own.LastExpiry(kv.Instant(now.UnixMilli())).Time().After(in.readBegan) {
+		return errOutdatedRead
+	}
+	return nil
 }
 
 // mayRestartTTL reports whether a put with a TTL is so late that it must first search the replicas for its write id. Another
@@ -272,11 +302,13 @@ func (in *Request) markRetry(r kv.Record) kv.Record {
 	if in.Fresh || !in.order.mayArriveLate(in.WriteID) {
 		return r
 	}
-	if in.isUpgraded { // every cycle of writes includes a retry, and ends before the retry's ID is forgotten
-		r = r.WithRestorable(r.LatestStamp().Time().Add(message.WriteIDMemory))
-	}
-	if in.isEarlyRetry {
+	// Every cycle of writes includes a retry, and ends before the retry's ID is forgotten.
+	r = r.WithRestorable(r.LatestStamp().Time().Add(message.WriteIDMemory))
+	switch {
+	case in.isEarlyRetry:
 		return r.WithEarlyRetry(in.WriteID)
+	case in.usesPins() && len(r.Attempts(in.WriteID)) > 0: // the pin tells this write from all others
+		return r
 	}
 	return r.WithLeaderlessRetry(in.WriteID)
 }

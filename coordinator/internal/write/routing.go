@@ -31,7 +31,7 @@ func (wr *Writer) Route(ctx context.Context, p message.Put) (message.PutResult, 
 		}
 		done, err := r.findCoordinator(ctx, pl)
 		if err == nil {
-			if r.unrecorded != nil { // a repeated removal does not know what its first attempt has removed
+			if r.unrecorded != nil { // a repeat does not know what its first attempt has found
 				done = *r.unrecorded
 			}
 			done.Token.Attempts = nameOwnAttempt(&p, &done)
@@ -152,9 +152,18 @@ func (r *router) adoptPlan(ctx context.Context, pl *quorum.Plan) error {
 	return nil
 }
 
+var errUnansweredAttempt = &kv.Error{
+	Code: kv.CodeTimeout, Outcome: kv.Unknown,
+	Message: "a replica did not reply in time, and the others cannot tell whether it has applied the write: read the key to see",
+}
+
 // finishError returns the error for the client, whose outcome says whether any attempt may have been applied.
 func (r *router) finishError(err error) error {
-	if doubt := r.inDoubt || r.openAttempts() > 0; doubt || !r.put.FirstAttempt { // a client may replace the refused ID of a first attempt
+	doubt := r.inDoubt || r.openAttempts() > 0
+	if e, ok := errors.AsType[*kv.Error](err); ok && doubt && e.Code == kv.CodeWriteIDExpired {
+		err = errUnansweredAttempt // the code would tell the client that no attempt of this request has stored anything
+	}
+	if doubt || !r.put.FirstAttempt { // a client may replace the refused ID of a first attempt
 		err = message.MarkInDoubt(err, doubt)
 	}
 	return message.FinishError(err, r.put, r.need)
@@ -247,19 +256,10 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 	return message.PutResult{}, r.exhaustedError(ctx, pl)
 }
 
-// needsRecordedID reports whether the successful attempt a must be repeated before the write is acknowledged. A first
-// attempt may store no write id where it finds nothing to remove. Another attempt that is still on its way could then remove
-// what the client writes next. A retry always stores the id, which makes all other attempts do nothing.
+// needsRecordedID reports whether the successful attempt a must be repeated before the write is acknowledged. That is so for a first
+// attempt while another may still take effect. Only a retry leaves the lasting evidence that makes all other attempts do nothing.
 func (r *router) needsRecordedID(a attempt) bool {
-	if a.From.node != r.freshAt || r.unrecorded != nil || r.openAttempts() == 0 && !r.inDoubt {
-		return false
-	}
-	for i, op := range a.Value.Ops[:min(len(a.Value.Ops), len(r.put.Ops))] {
-		if r.put.Ops[i].Verb == message.VerbRemove && !op.Was {
-			return true
-		}
-	}
-	return false
+	return a.From.node == r.freshAt && r.unrecorded == nil && (r.openAttempts() > 0 || r.inDoubt)
 }
 
 // rescueLate forwards the write to the next candidate node too, because earlier attempts have not replied in
@@ -346,7 +346,7 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 		return nil
 	}
 	// Trying the silent replicas would only turn these refusals into a timeout.
-	if errors.Is(a.Err, message.ErrUnconfirmedExpiry) || r.hasWrongClientClock(a.Err) {
+	if errors.Is(a.Err, message.ErrUnconfirmedExpiry) || errors.Is(a.Err, message.ErrTooManyRetries) || r.hasWrongClientClock(a.Err) {
 		return a.Err
 	}
 	if message.LacksSpace(a.Err) {
