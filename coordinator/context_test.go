@@ -64,6 +64,7 @@ func TestContextSeenBySilentOwner(t *testing.T) {
 		owners := w.owners(key)
 		first := withWriteID(putOf("first"), w.writeID())
 		seen := owners[0].mustPut(withOptions(first, Options{N: 1, W: One})).Token
+		seen.Seen = seen.Seen.WithoutRetired(nil) // as a client receives it, without the pin
 		owners[0].setFault(nodeFault{silent: true})
 		owners[1].mustPut(Put{Key: key, Value: []byte("next"), Token: seen})
 		owners[2].mustPut(first)

@@ -16,7 +16,7 @@ import (
 //
 // Refusing every first attempt with such an old id would lock clients with slow clocks out of busy keys. So a record also keeps the
 // time of its latest retry, and only the ids up to that time are in doubt. A home keeps it in [Home.Dropped]. Leaderless writes keep it
-// as a marker in the version vector, which every release merges by its maximum. Those with a majority leave a pin instead (see pin.go).
+// as a marker in the version vector, which every release merges by its maximum. A client's retry with a majority needs only its pin.
 
 // The actors of the markers. The ids that nodes issue have their own, so that a client's retries never fail a write without an id.
 const (
@@ -40,8 +40,11 @@ func NewForwardingID(now time.Time, random func() uint64) WriteID {
 	return id
 }
 
+// IsForwarding reports whether the id looks like one from [NewForwardingID].
+func (id WriteID) IsForwarding() bool { return binary.BigEndian.Uint32(id[12:]) == forwardingTag }
+
 func chooseRetryMarker(id WriteID) vclock.Actor {
-	if binary.BigEndian.Uint32(id[12:]) == forwardingTag {
+	if id.IsForwarding() {
 		return nodeRetries
 	}
 	return clientRetries
@@ -95,7 +98,7 @@ func (r Record) MayHaveLeaderlessRetry(id WriteID) bool {
 }
 
 func (r Record) mayHaveTimelyRetry(id WriteID) bool {
-	return r.mayHaveHadPin(id) || r.hasRetrySince(chooseRetryMarker(id), id)
+	return (!id.IsForwarding() && r.mayHaveHadPin(id)) || r.hasRetrySince(chooseRetryMarker(id), id)
 }
 
 // MayHaveForgottenRetry reports whether a retry of the request with the given id may have written r, although r no longer has the id.

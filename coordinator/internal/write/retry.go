@@ -307,7 +307,7 @@ func (in *Request) markRetry(r kv.Record) kv.Record {
 	switch {
 	case in.isEarlyRetry:
 		return r.WithEarlyRetry(in.WriteID)
-	case in.usesPins() && len(r.Attempts(in.WriteID)) > 0: // the pin tells this write from all others
+	case in.usesPins() && !in.WriteID.IsForwarding() && len(r.Attempts(in.WriteID)) > 0: // the pin tells this write from all others
 		return r
 	}
 	return r.WithLeaderlessRetry(in.WriteID)
