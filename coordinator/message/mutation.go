@@ -155,12 +155,10 @@ var ErrChanged = errors.New("the key changed while a procedure was running on it
 // A replica stores a leaderless mutation in one transaction. Each item takes an entry there that repeats the
 // name of its key, and a member of a sorted set takes further ones in the score index.
 const (
-	// MaxStoredBytes is the largest transaction that any node's storage engine takes.
-	MaxStoredBytes = 8 << 20 * 15 / 100
 	// safeStoredBytes fits on every node. One with little memory may take only 960 KiB.
 	safeStoredBytes = 880 << 10
-	// EntryBytes is the least that an entry takes, apart from its names and its record.
-	EntryBytes = 128
+	// entryBytes is the least that an entry takes, apart from its names and its record.
+	entryBytes = 128
 )
 
 // estimateStoredBytes returns a generous estimate of the room that an operation takes in a transaction.
@@ -170,7 +168,7 @@ func estimateStoredBytes(key kv.Key, op *Op) int {
 	if op.Item.Kind == kv.ItemZSet { // the old score is removed, and the new one is added
 		entries = 3
 	}
-	return entries*(EntryBytes+addressBytes+key.Size()+len(op.Item.Name)) + recordBytes + len(op.NameTail) + len(op.Value)
+	return entries*(entryBytes+addressBytes+key.Size()+len(op.Item.Name)) + recordBytes + len(op.NameTail) + len(op.Value)
 }
 
 // CountFitting returns how many of the leading operations fit into one mutation of the key. The first always

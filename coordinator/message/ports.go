@@ -135,6 +135,14 @@ type SlotState struct {
 	Reap uint64
 	// InSync is set if the node has not lost any data that it once stored.
 	InSync bool
+	// Tx is valid only during the call of Decide. It is nil if no store is behind the records.
+	Tx StoreTx
+}
+
+// StoreTx is the transaction of the local store in which [AssignRequest.Decide] runs.
+type StoreTx interface {
+	// CheckSize returns the client's error if the changes do not fit into one transaction.
+	CheckSize(changes []RecordChange) error
 }
 
 // Repairs receives reports of stale replicas. Its methods are called concurrently and must not block. No request fails

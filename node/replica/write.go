@@ -64,6 +64,7 @@ type assignCall struct {
 	held    []kv.Record
 	inline  [1]kv.Record // initial storage for a.held; avoids an allocation for single-record writes
 	decided bool
+	tx      *storage.Tx
 
 	runFunc    func(*storage.Tx) error // the run method, bound once to avoid an allocation per request
 	finishFunc func(error)             // the finish method, bound once to avoid an allocation per request
@@ -106,8 +107,10 @@ func (a *assignCall) run(tx *storage.Tx) error {
 		}
 		a.held = append(a.held, record)
 	}
+	a.tx = tx
 	changes, err := a.req.Decide(message.SlotState{
 		Records: a.held, Session: a.currentSession(tx.Session()), Reap: number, InSync: a.isInSync(v, own) && !a.otherKeyIsSuspect(),
+		Tx: a,
 	})
 	a.decided = err == nil && len(changes) > 0
 	for i := range changes {
@@ -127,6 +130,24 @@ func (a *assignCall) run(tx *storage.Tx) error {
 		tx.Put(m.Slot, c)
 	}
 	return err
+}
+
+// CheckSize implements [message.StoreTx].
+func (a *assignCall) CheckSize(changes []message.RecordChange) error {
+	err := a.tx.CheckSize(len(changes), func(i int) (kv.Slot, storage.Change) {
+		m := &changes[i]
+		return m.Slot, storage.Change{Record: m.Record, Encoded: m.Encoded, Blobs: m.Blobs}
+	})
+	if errors.Is(err, storage.ErrTooLarge) {
+		return errExceedsTransaction
+	}
+	return err
+}
+
+var errExceedsTransaction = &kv.Error{
+	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
+	Message: "the items exceed one storage transaction of about 1 MiB, because each is stored with the name of its key: " +
+		"send fewer items in each request",
 }
 
 // otherKeyIsSuspect reports whether the disk may have lost a record of any key in the request except the

@@ -133,7 +133,10 @@ func (leaderless) decide(rep *Replication, at message.SlotState) error {
 		return err
 	}
 	if len(rep.Request.Ops) > 0 {
-		return rep.makeMutation(at)
+		if err := rep.makeMutation(at); err != nil || at.Tx == nil {
+			return err
+		}
+		return at.Tx.CheckSize(rep.Changes) // once the sends have begun, the store's refusal would look like a failed replica
 	}
 	if err := rep.Request.checkInSync(at); err != nil {
 		return err

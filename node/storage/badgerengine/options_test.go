@@ -31,8 +31,8 @@ func TestChooseMemTableSize(t *testing.T) {
 		{0, 9000, 8}, {512, 9000, 8}, {1024, 9000, 16}, {2048, 9000, 32}, {99000, 9000, 32}, {2048, 1800, 16}, {2048, 0, 8},
 	} {
 		o := Options{MemTableSize: ChooseMemTableSize(tt.heap<<20, 100<<30, uint64(tt.spare)<<20)}
-		if o.MemTableSize != tt.want<<20 || o.maxBatch() != (Options{MemTableSize: smallMemTable}).maxBatch() {
-			t.Errorf("%+v: memtables of %d MiB, and batches of %d bytes", tt, o.MemTableSize>>20, o.maxBatch())
+		if o.MemTableSize != tt.want<<20 || o.MaxBatch() != (Options{MemTableSize: smallMemTable}).MaxBatch() {
+			t.Errorf("%+v: memtables of %d MiB, and batches of %d bytes", tt, o.MemTableSize>>20, o.MaxBatch())
 		}
 	}
 }
