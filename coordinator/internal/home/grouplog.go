@@ -313,6 +313,7 @@ func (l *groupLog) applyPending() {
 		l.failCommitted(err)
 		return
 	}
+	n = len(r.applies)
 	l.pending, l.applyNext = l.pending[n:], n < len(l.pending)
 	if len(l.pending) == 0 && l.last.size <= largeStepBytes {
 		l.finishRound(rep, len(l.committed))

@@ -124,6 +124,8 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 		m := applyWrite(w, rep.Slots[at], r.records[at])
 		made, r.records[at] = append(made, m), m.Record
 	}
+	r.shortenApplies(at.Tx, made[1:])
+	made = made[:1+len(r.applies)]
 	r.added, r.accepted = make([]kv.PendingWrite, 0, len(r.steps)), make([]*logStep, 0, len(r.steps))
 	for _, st := range r.steps {
 		r.decideStep(st, at)
@@ -153,6 +155,15 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 		r.log.window.setOpen(false)
 	}
 	return slices.DeleteFunc(made, r.maySkip), nil
+}
+
+// shortenApplies drops writes from the end of a round that only applies, until its changes fit into one transaction. The estimate
+// in [groupLog.applyPending] knows nothing of the index entries and large values that the writes replace. Every replica would refuse
+// the round each time that it is repeated, which leaves the key unusable.
+func (r *logRound) shortenApplies(tx message.StoreTx, changes []message.RecordChange) {
+	for len(r.steps) == 0 && len(r.applies) > 1 && tx != nil && tx.CheckSize(changes[:len(r.applies)]) != nil {
+		r.applies = r.applies[:len(r.applies)/2]
+	}
 }
 
 // maySkip reports whether the write m need not be stored, because a newer version of the same record is
