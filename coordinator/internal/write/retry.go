@@ -136,9 +136,10 @@ func (m *mutator) tracksExpiry() bool {
 		!slices.ContainsFunc(m.Ops, func(op message.Op) bool { return op.Item.Kind == 0 && op.Verb != message.VerbExpire })
 }
 
-// isIncrementRepeat is [mutator.isRepeat] for an increment of counter. An earlier attempt has left a receipt.
+// isIncrementRepeat is [mutator.isRepeat] for an increment of counter. An earlier attempt has left a receipt. A repair can
+// bring that receipt without the counter, so it counts only together with the attempt itself.
 func (m *mutator) isIncrementRepeat(counter, receipt kv.Record) (bool, error) {
-	if len(receipt.Increments()) > 0 {
+	if slices.ContainsFunc(receipt.Increments(), func(i kv.Increment) bool { return counter.Clock.Covers(i.Dot) }) {
 		return true, nil
 	}
 	if m.Fresh { // a retry would have left the receipt, however many ids the counter has forgotten
