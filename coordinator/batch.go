@@ -266,6 +266,9 @@ func (b *batch) completeQuery(r *Request) bool {
 	if b.co.reader.ObserveClocks(found.Replies); r.Query.Atomic && !found.IsSettled(r.Query.Key, b.co.pool.Clock) {
 		return false
 	}
+	if b.co.reader.MayHaveDuplicates(r.Query.Key, &found) {
+		return false
+	}
 	if b.isSlow && r.Query.Atomic {
 		votes := read.Votes{Key: r.Query.Key, Need: quorum.Exactly(r.need), AskedAt: b.askedAt, EarlyHolder: r.earlyHolder}
 		if b.co.reader.NeedsConfirmation(votes, &found) {

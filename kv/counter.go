@@ -90,9 +90,10 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 		out.Mine.Actor = mine.ListActors()[1]
 	}
 	next := total{from: r.Clock.Counter(out.Mine.Actor)}
+	var retries []Meta
 	out.Set = r.Without(func(v Version) bool {
 		if v.Value.Kind == KindTotal && v.Dot.Actor == out.Mine.Actor {
-			next = totalOf(&v.Value)
+			next, retries = totalOf(&v.Value), findRetries(&v.Value)
 			return true
 		}
 		return isDelete(&v.Value) // drop tombstones too: the version vector still records what they removed
@@ -102,6 +103,9 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 	s := next.toSibling()
 	if by.Siblings {
 		s.Meta = rootMeta(r.chooseRoot(vclock.Dot{Actor: out.Mine.Actor, Counter: r.Clock.Counter(out.Mine.Actor) + 1}, by))
+	}
+	if !by.Home {
+		s.Meta = append(s.Meta, retries...)
 	}
 	out, dot := by.putSibling(out, s)
 	out.Mine = mine
@@ -228,7 +232,7 @@ func rootMeta(root vclock.Dot) []Meta {
 // ok is false if s does not store a root. That is the case in collection items, in last-write-wins buckets,
 // and if an older release wrote s.
 func RootOf(s *Sibling) (root vclock.Dot, ok bool) {
-	if s.Kind != KindTotal || len(s.Meta) != 1 || s.Meta[0].Name != rootField {
+	if s.Kind != KindTotal || len(s.Meta) == 0 || s.Meta[0].Name != rootField {
 		return root, false
 	}
 	rd := wire.NewReader([]byte(s.Meta[0].Value))

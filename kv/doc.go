@@ -10,7 +10,7 @@
 // Besides values and tombstones, a record can hold:
 //
 //   - counters, which sum up the increments made at all replicas ([Record.Add]);
-//   - receipts, which make the retries of an increment count once ([Record.Receive], [Record.Honour]);
+//   - receipts, which make the retries of an increment count once ([Record.Receive], [Record.Honour], [ListRetriedIncrements]);
 //   - the expiry of a key and all its items, which exported names call its "end" ([Record.Expire],
 //     [Record.Over]);
 //   - the state of the key's home, the replica that orders writes in a linearizable bucket ([Home]).

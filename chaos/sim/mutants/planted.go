@@ -60,7 +60,7 @@ func bugs() []plantedBug {
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		logProofBugs(), copyBugs(),
 		matchBugs(), batchBugs(), transitionBugs(), lostVoteBugs(), overwriteBugs(), largeValueBugs(), availabilityBugs(), markerBugs(),
-		cycleBugs(), pinBugs(), hidingBugs(), loneWriteBugs(), decisionBugs(), hedgingBugs(),
+		cycleBugs(), pinBugs(), counterBugs(), hidingBugs(), loneWriteBugs(), decisionBugs(), hedgingBugs(),
 		earlyIDBugs(), ledgerBugs(), erasureBugs(),
 		operationBugs(),
 		spaceBugs(), quotaBugs(), linkSetupBugs(),

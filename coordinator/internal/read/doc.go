@@ -9,6 +9,7 @@
 //   - A result reflects every reply that was counted toward r.
 //   - The reply of a replica that may have lost data does not count, and cannot bring back garbage-collected
 //     data.
+//   - A read of a majority counts a retried increment once, if it can reach the replicas that have applied it.
 //   - In a bucket with homes, where one replica orders the writes of a key, a quorum read shows all of an
 //     atomic change or nothing of it. If the replies cannot prove that, the read is repeated at the home.
 package read

@@ -2,6 +2,7 @@ package read
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -183,9 +184,22 @@ func (rd *Reader) BuildQueryResult(ctx context.Context, p quorum.Plan, q Query, 
 	return got, nil
 }
 
-// queryOnce makes one quorum read for a query. For each range of collection items it requests more records
-// than the range's limit, and at least minRecords, because some may be tombstones.
+// queryOnce makes one quorum read for a query, and finds the duplicates in its counters. For each range of collection items it
+// requests more records than the range's limit, and at least minRecords, because some may be tombstones.
 func (rd *Reader) queryOnce(ctx context.Context, p quorum.Plan, query Query, minRecords int) (Result, error) {
+	for pause := firstRereadPause; ; pause *= 2 {
+		found, err := rd.collectRecords(ctx, p, query, minRecords)
+		if err != nil {
+			return found, err
+		}
+		if err = rd.cancelDuplicates(ctx, &found); !errors.Is(err, message.ErrReadAgain) || rd.pool.Sleep(ctx, pause) != nil {
+			return found, err
+		}
+	}
+}
+
+// collectRecords reads the records for a query from a quorum, or at the key's home.
+func (rd *Reader) collectRecords(ctx context.Context, p quorum.Plan, query Query, minRecords int) (Result, error) {
 	q := query.buildRequest(minRecords)
 	if query.atHome {
 		return rd.readAtHome(ctx, p, q.Key, q.ItemQuery)
@@ -464,6 +478,9 @@ func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (Entry
 	// a receipt, which deduplicates retries, stays valid after its key has expired
 	if key.Kind == kv.ItemReceipt {
 		cutoff = 0
+	}
+	if duplicates := pr.found.duplicates; len(duplicates) > 0 {
+		found.Merged = duplicates.Cancel(key, found.Merged)
 	}
 	return pr.presentView(key, name, found, found.Merged.ViewSince(true, cutoff))
 }

@@ -16,6 +16,7 @@ type Reader struct {
 
 	readAtHome   HomeReader
 	queues       peerQueues
+	retries      retryChecks
 	valueReaders sync.Pool
 	collectors   sync.Pool // idle *collector values, for reuse by later reads
 }

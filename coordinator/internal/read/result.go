@@ -39,6 +39,8 @@ type Result struct {
 	isConfirmed bool   // [Reader.ConfirmCommit] has succeeded
 	checkedAt   kv.HLC // the time at which [Result.IsSettled] checked the key's expiry, or 0
 
+	duplicates Duplicates // see [Reader.cancelDuplicates]
+
 	collector *collector    // owns this result's buffers, which are reused after [Result.release]
 	Kinds     []kv.ItemKind // the kinds of data that the key holds: see [Reader.FillKinds]
 }

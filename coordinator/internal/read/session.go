@@ -91,7 +91,7 @@ func (rd *Reader) getWithoutQuorum(ctx context.Context, p quorum.Plan, g Get) (G
 	// also have every write from before the expiry.
 	found.checkedAt = rd.pool.Clock.Now()
 	needed := max(g.Session.After, findLastExpiry(found.Merged, found.checkedAt))
-	isSafe := found.isCaughtUp(needed) && found.findSettledTime() != 0
+	isSafe := found.isCaughtUp(needed) && found.findSettledTime() != 0 && !rd.MayHaveDuplicates(g.Key, &found)
 	if !isSafe || found.Tally.Progress() != quorum.Reached || !found.Merged.Clock.Dominates(g.Floor) {
 		return GetResult{}, errNeedsQuorum
 	}

@@ -163,6 +163,9 @@ func (vr *valueReader) readLocal(i int) {
 	if !ok || len(record.Pending()) > 0 || record.Outside() || (digest != 0 && !record.Shows(0)) {
 		return
 	}
+	if slices.ContainsFunc(kv.ListRetriedIncrements(&record), func(id kv.WriteID) bool { return !vr.rd.IsRetrySettled(key, id) }) {
+		return
+	}
 	others := vr.options.R.Of(len(owners)) - 1
 	vr.copies = append(vr.copies, localCopy{
 		read: &vr.reads[i], record: record, digest: digest, owners: owners, unasked: others, missing: others,

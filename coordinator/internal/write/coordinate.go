@@ -48,7 +48,11 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 
 	// 4. Count the acknowledgments, and wait further only if step 3 ended with fewer than w. The other sends
 	// continue, and each that fails leaves a hint.
-	return wr.AwaitReplicas(ctx, pl, rep)
+	done, err := wr.AwaitReplicas(ctx, pl, rep)
+	if err == nil && len(done.Ops) > 0 {
+		rep.correctSums(ctx, done.Ops)
+	}
+	return done, err
 }
 
 // assignVersion applies a write to this node's record, which gives the write its dot (version). The store does that by calling

@@ -31,6 +31,8 @@ type Reader interface {
 	FillKinds(ctx context.Context, o message.Options, key kv.Key, found *read.Result) error
 	FetchBlob(ctx context.Context, key kv.Key, known *read.Result, d vclock.Dot) (kv.Blob, error)
 	Probe(p quorum.Plan, key kv.Key, id kv.NodeID)
+	FindDuplicates(ctx context.Context, retries read.RetriedIncrements, source *read.Result) (read.Duplicates, error)
+	IsRetrySettled(counter kv.Key, id kv.WriteID) bool
 }
 
 // NewWriter returns a writer that reaches replicas through pool.
