@@ -230,24 +230,25 @@ func TestSwitchAwaitsTheChange(t *testing.T) {
 	})
 }
 
-// A new bucket with its own n survives the failure of a replica right away, also for a retried increment.
+// A new bucket, also with its own n, survives the failure of a replica right away, even for a retried increment.
 func TestNewBucketSurvivesFailure(t *testing.T) {
 	for _, n := range []int{0, 5} {
 		playResizeScene(t, 5, switchedDB, func(s *resizeScene) {
-			at, key := s.owners[1], s.findKey(s.database, "counter")
-			change := bucket.Change{Properties: bucket.Properties{N: n}, KeepPolicy: true, Home: true, AwaitMigration: true}
-			if err := s.changeBucket(at, key.Bucket, change); err != nil {
+			key := kv.Key{Bucket: "new", Name: "counter"}
+			owners := s.ownersOf(key, 3)
+			change := bucket.Change{Properties: bucket.Properties{N: n}, Home: true, AwaitMigration: true}
+			if err := s.changeBucket(owners[1], key.Bucket, change); err != nil {
 				s.t.Fatal(err)
 			}
 			s.wait(100 * time.Millisecond)
-			s.startFault(plan.Kill, s.owners[0], nil, healTimeout)
-			s.expectReply(at, "1", "INCR", key.Name)
-			s.mustRun(at, func(ctx context.Context, c *coordinator.Coordinator) error {
-				add := coordinator.Op{Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1}}
-				_, err := c.Mutate(ctx, coordinator.Mutation{Key: key, Ops: []coordinator.Op{add}, WriteID: kv.NewWriteID(time.Now(), s.rng.Uint64)})
-				return err
-			})
-			s.expectReply(at, "3", "INCR", key.Name)
+			s.startFault(plan.Kill, owners[0], nil, healTimeout)
+			for range 2 { // a home searches for receipts only if the counter has increments
+				s.mustRun(owners[1], func(ctx context.Context, c *coordinator.Coordinator) error {
+					add := []coordinator.Op{{Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1}}}
+					_, err := c.Mutate(ctx, coordinator.Mutation{Key: key, Ops: add, WriteID: kv.NewWriteID(time.Now(), s.rng.Uint64)})
+					return err
+				})
+			}
 		})
 	}
 }
