@@ -96,12 +96,12 @@ func TestChangeAtTransactionLimit(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	t.Parallel()
 	port := resp.Settings{Listen: "127.0.0.1:0"}
-	n := startRedisPorts(t, port, port, port)[0]
+	n := startRedisPortsWithTimeout(t, 30*time.Second, port, port, port)[0]
 	if _, err := n.BucketAdmin().Put(t.Context(), "homes", bucket.Change{Policy: bucket.LWW, Home: true}); err != nil {
 		t.Fatal(err)
 	}
 	port.R, port.W = coordinator.All, coordinator.One // too low for a database with homes
-	withoutHomes := startRedisPorts(t, port, port, port)[0]
+	withoutHomes := startRedisPortsWithTimeout(t, 30*time.Second, port, port, port)[0]
 	for _, keyBytes := range []int{5, kv.MaxKeyBytes} {
 		for _, kind := range []string{"set", "hash", "zset", "increments"} {
 			t.Run(fmt.Sprintf("%s/%d", kind, keyBytes), func(t *testing.T) {

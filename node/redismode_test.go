@@ -28,11 +28,17 @@ func startModes(t *testing.T, modes ...resp.Mode) []*Node {
 // startRedisPorts starts a cluster with one node for each given Redis port.
 func startRedisPorts(t *testing.T, ports ...resp.Settings) []*Node {
 	t.Helper()
+	return startRedisPortsWithTimeout(t, 0, ports...)
+}
+
+// startRedisPortsWithTimeout is startRedisPorts with a timeout for all requests. Zero selects the default.
+func startRedisPortsWithTimeout(t *testing.T, timeout time.Duration, ports ...resp.Settings) []*Node {
+	t.Helper()
 	nodes := make([]*Node, len(ports))
 	seeds := make([]string, 0, len(ports))
 	for i, port := range ports {
 		cfg := testConfig(t, i, len(ports), seeds)
-		cfg.Redis = port
+		cfg.Redis, cfg.Defaults.Timeout = port, timeout
 		nodes[i] = startNode(t, cfg)
 		seeds = append(seeds, nodes[i].gossip.Address())
 	}
