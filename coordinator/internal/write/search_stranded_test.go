@@ -193,16 +193,19 @@ var (
 	itemSteps  = []step{
 		{'M', 0}, {'M', shortTTL}, {'M', midTTL}, {'M', longTTL}, {'K', 0}, {'E', shortTTL}, {'R', longTTL}, {'O', 0}, {'T', shortTTL},
 	}
+	// A put or a delete beside members can set an expiry too.
+	mixedSteps = []step{{'M', 0}, {'M', midTTL}, {'U', longTTL}, {'T', shortTTL}, {'D', 0}, {'K', 0}}
 	countSteps = []step{{'I', 0}, {'I', midTTL}, {'I', longTTL}, {'S', 0}, {'S', midTTL}, {'C', 0}, {'E', shortTTL}}
 )
 
 // TestStrandedAttempts checks that an attempt has no effect once another has succeeded, however long its replica is away.
 func TestStrandedAttempts(t *testing.T) {
+	trials.SkipUnlessSlow(t)
 	length := 3
 	if trials.All() {
 		length = 4
 	}
-	for name, steps := range map[string][]step{"values": valueSteps, "items": itemSteps, "counters": countSteps} {
+	for name, steps := range map[string][]step{"values": valueSteps, "items": itemSteps, "both": mixedSteps, "counters": countSteps} {
 		for suffix, b := range map[string]bucket.Entry{
 			"": {}, " with a default TTL": {Properties: bucket.Properties{TTL: 2 * longTTL}}, " under last write wins": {Created: bucket.LWW},
 		} {
