@@ -9,12 +9,13 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// pinWorld is a state of the search for the rule that settles pins. Replica 2 has stored the first attempt at a write, and a message
-// with that record may arrive anywhere at any time. The clocks stand still, so only the order of the pins' numbers protects them.
+// pinWorld is a state of the search for the rule that settles pins. Replica 2 stores the first attempt at a write, and a message
+// with it may then arrive anywhere at any time. The clocks stand still, so only the order of the pins' numbers protects them.
 type pinWorld struct {
 	replicas [3]Record
 	replies  [3]*Record // to the read that settles pins
 	retries  int
+	isSent   bool // the first attempt is stored
 }
 
 var pinTime = time.UnixMilli(1_800_000_000_000)
@@ -31,7 +32,7 @@ func overwrite(r Record, id WriteID, actor vclock.Actor) Record {
 }
 
 func (w pinWorld) encode() string {
-	b := []byte{byte(w.retries)}
+	b := fmt.Append(nil, w.retries, w.isSent)
 	for i, r := range w.replicas {
 		if b = AppendRecord(b, r); w.replies[i] != nil {
 			b = AppendRecord(append(b, 1), *w.replies[i])
@@ -50,13 +51,16 @@ func (w pinWorld) listNext(stranded Record) (all []pinWorld) {
 		return next
 	}
 	for i, r := range w.replicas {
-		all = append(all, change(i, r.Merge(stranded)))
+		if w.isSent || (i == 2 && !r.mayHaveHadPin(pinnedID(1))) {
+			all = append(all, change(i, r.Merge(stranded)))
+			all[len(all)-1].isSent = true
+		}
 		for _, o := range w.replicas {
 			all = append(all, change(i, r.TrimmedFor(o).Merge(o)))
 		}
 		if w.replies[i] == nil && (i == 0 || w.replies[i-1] != nil) {
 			all = append(all, w)
-			all[len(all)-1].replies[i] = &r
+			all[len(all)-1].replies[i] = new(r)
 		}
 		if i < 2 && w.retries&(1<<i) == 0 {
 			r = overwrite(r, pinnedID(i), vclock.Actor(10+i)).WithPin(pinnedID(i), pinTime)
@@ -78,7 +82,7 @@ func (w pinWorld) listNext(stranded Record) (all []pinWorld) {
 // never show the stranded attempt.
 func TestSettledPinsAreNotNeeded(t *testing.T) {
 	stranded := overwrite(Record{}, pinnedID(1), 2)
-	queue := []pinWorld{{replicas: [3]Record{2: stranded}}}
+	queue := []pinWorld{{}}
 	seen, hasSettled := map[string]bool{}, false
 	for ; len(queue) > 0; queue = queue[1:] {
 		for _, w := range queue[0].listNext(stranded) {
@@ -87,7 +91,7 @@ func TestSettledPinsAreNotNeeded(t *testing.T) {
 			}
 		}
 		for i, r := range queue[0].replicas {
-			if merged := r.Merge(stranded); r.Clock.Counter(21) != 0 && merged.Holds(stranded.Live[0].Dot) {
+			if r.Clock.Counter(21) != 0 && r.Holds(stranded.Live[0].Dot) {
 				t.Fatalf("the stranded attempt returns to replica %d in %+v", i, queue[0].replicas)
 			}
 			hasSettled = hasSettled || (r.Clock.Counter(21) != 0 && !r.HasPin(pinnedID(1)))
