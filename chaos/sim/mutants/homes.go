@@ -367,8 +367,8 @@ func homeBugs() []plantedBug {
 			name: "writes bypass the home", breaks: "all writes to a bucket with homes go through a home",
 			pkg: "./node/replica", test: "TestWritesWithoutHomeAreRejected",
 			file: "node/replica/homes.go",
-			old:  "		if r.homeBuckets != nil && slot.Target == 0 &&",
-			new:  "		if false && r.homeBuckets != nil && slot.Target == 0 &&",
+			old:  "if r.hasHomes(slot.Key.Bucket) {",
+			new:  "if false && r.hasHomes(slot.Key.Bucket) {",
 		},
 		{
 			name: "homes ignore the preferred zone", breaks: "a write from a bucket's home zone takes one round trip",

@@ -64,7 +64,7 @@ func hidingBugs() []plantedBug {
 		scene.plant("hiding: an overwrite with a context competes", keepsSiblings, overwrite, "len(in.Token.Seen) == 0 && ", ""),
 		scene.plant("hiding: a conditional overwrite competes", keepsSiblings, overwrite, " && in.Condition.IsZero()\n", "\n"),
 		scene.plant("hiding: an overwrite with its own n competes", keepsSiblings, overwrite, "in.hasBucketN && ", ""),
-		unit.plant("hiding: an overwrite in a linked bucket competes", keepsSiblings, overwrite, "!in.isLinked && ", ""),
+		unit.plant("hiding: an overwrite in a linked bucket competes", keepsSiblings, overwrite, " && !in.isLinked", ""),
 		bySearch.plant("hiding: forgetting an ID uncovers a value", staysHidden, "kv/record.go", "len(hidden) > len(out.ListHidden())", "len(hidden) < 0"),
 		site{"./internal/reap", "TestCollectionUncoversNoValue"}.plant("hiding: garbage collection takes the winner first", staysHidden,
 			"internal/reap/rules.go", "ok && len(hidden) > 0", "ok && len(hidden) < 0"),
