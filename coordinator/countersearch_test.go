@@ -102,7 +102,7 @@ func (h *counterHistory) increment(at, down int, others nodeFault, id kv.WriteID
 		Fence: message.Fence{Digest: n.View().Digest()}, Put: m.ToPut(), Fresh: isFirst,
 	})
 	if (err != nil) != (others == storesFail) {
-		h.fail("the increment returns %v", err)
+		h.failf("the increment returns %v", err)
 	}
 	h.isAcked[id] = h.isAcked[id] || err == nil
 	for _, op := range done.Ops {
@@ -121,7 +121,7 @@ func (h *counterHistory) copyRecords(from, to int, receipts bool) (hasChanged bo
 		hasChanged = true
 		req := message.StoreRequest{Key: slot.Key, Record: kv.AppendRecord(nil, r), Extra: new(message.StoreExtra)}
 		if err := h.w.nodes[to].storeAtomically(req); err != nil {
-			h.fail("the repair returns %v", err)
+			h.failf("the repair returns %v", err)
 		}
 	}
 	return hasChanged
@@ -158,7 +158,7 @@ func (h *counterHistory) checkReads(n *node, where string, down int) {
 	page, pageErr := n.Query(ctx, Query{Key: cart, Ranges: []Range{{Kind: kv.ItemHash, Limit: 10}}})
 	members, _, scoreErr := n.ByScore(ctx, ScoreQuery{Key: cart, Scores: kv.Scores{To: 2 * initialCount, Limit: 10}})
 	if err := cmp.Or(batch[0].Err, batch[1].Err, getErr, pageErr, scoreErr); err != nil {
-		h.fail("a read%s returns %v", where, err)
+		h.failf("a read%s returns %v", where, err)
 		return
 	}
 	check("a batch", batch[0].QueryResult.Own.Data)
@@ -176,7 +176,7 @@ func (h *counterHistory) checkNumber(source, number string, down int) {
 		}
 	}
 	if n, _ := strconv.Atoi(number); n < least || (n > most && !h.hasOnlyReceipt(down)) {
-		h.fail("%s returns %s, want %d to %d", source, number, least, most)
+		h.failf("%s returns %s, want %d to %d", source, number, least, most)
 	}
 }
 
@@ -197,7 +197,7 @@ func (h *counterHistory) hasOnlyReceipt(down int) bool {
 	})
 }
 
-func (h *counterHistory) fail(format string, args ...any) {
+func (h *counterHistory) failf(format string, args ...any) {
 	if h.failure == "" {
 		h.failure = fmt.Sprintf(format, args...)
 	}
@@ -252,7 +252,7 @@ func searchCounterHistories(w *world, depth int) (count int) {
 
 // checkCounterHistory runs a history and the reads after it. It returns false if the last step changes nothing.
 func checkCounterHistory(h *counterHistory, history []counterStep) (hasChanged bool) {
-	var names []string
+	names := make([]string, 0, len(history))
 	for _, step := range history {
 		names, hasChanged = append(names, step.name), step.run(h)
 	}

@@ -13,10 +13,10 @@ import (
 // that may hold a client's bytes.
 
 // HasDataInReplies reports whether r stores a reply that may be more than a status and numbers.
-func (r *Record) HasDataInReplies() bool { return r.Home.searchReplies(math.MaxInt) }
+func (r Record) HasDataInReplies() bool { return r.Home.searchReplies(math.MaxInt) }
 
 // MayHaveDataInReplies is a quick [Record.HasDataInReplies], which is true for any record with many replies.
-func (r *Record) MayHaveDataInReplies() bool { return r.Home.searchReplies(8) }
+func (r Record) MayHaveDataInReplies() bool { return r.Home.searchReplies(8) }
 
 // searchReplies reports whether h has a reply that may hold data, or more replies than limit. h may be nil.
 func (h *Home) searchReplies(limit int) bool {

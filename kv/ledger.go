@@ -88,9 +88,9 @@ func findLedger(answers []Answer, ticket WriteID) int {
 //
 // A request without an entry has not run if its number is above the removed one. Otherwise it has ended.
 type ledgerReader struct {
+	ledgerEntry
 	rest    []byte
 	removed uint64
-	ledgerEntry
 }
 
 type ledgerEntry struct {

@@ -3,6 +3,7 @@ package kv
 import (
 	"fmt"
 	"slices"
+	"strconv"
 	"testing"
 	"time"
 
@@ -117,7 +118,7 @@ func TestPinsRefuseOnlyTheirOwnFirstAttempts(t *testing.T) {
 		{"a dropped pin", r.SettlePins([]Record{r}).withoutSettledPins(), []bool{true, true, false}},
 		{"a fold", r.Reaped(Reaping{Fold: true}), []bool{true, true, false}},
 	} {
-		var got []bool
+		got := make([]bool, 0, len(c.want))
 		for _, id := range []WriteID{pinned, other, later} {
 			got = append(got, c.record.MayHaveForgottenRetry(id, pinTime))
 		}
@@ -129,7 +130,7 @@ func TestPinsRefuseOnlyTheirOwnFirstAttempts(t *testing.T) {
 
 func BenchmarkMergeWithPins(b *testing.B) {
 	for _, pins := range []int{0, 16, MaxPins} {
-		b.Run(fmt.Sprint(pins), func(b *testing.B) {
+		b.Run(strconv.Itoa(pins), func(b *testing.B) {
 			var old Record
 			for i := range pins {
 				old = old.WithPin(pinnedID(i), pinTime)

@@ -64,8 +64,12 @@ func sendOverRedis(n *Node) changeSender {
 			t.Fatal(err)
 		}
 		defer conn.Close()
-		conn.SetDeadline(time.Now().Add(time.Minute))
-		conn.Write(command)
+		if err := conn.SetDeadline(time.Now().Add(time.Minute)); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := conn.Write(command); err != nil {
+			t.Fatal(err)
+		}
 		reply, err := bufio.NewReader(conn).ReadString('\n')
 		isRefused := strings.HasPrefix(reply, "-ERR") && strings.Contains(reply, "send fewer items")
 		if err != nil || !strings.HasPrefix(reply, ":") && !isRefused {
@@ -104,14 +108,13 @@ func TestChangeAtTransactionLimit(t *testing.T) {
 	withoutHomes := startRedisPortsWithTimeout(t, 30*time.Second, port, port, port)[0]
 	for _, keyBytes := range []int{5, kv.MaxKeyBytes} {
 		for _, kind := range []string{"set", "hash", "zset", "increments"} {
-			t.Run(fmt.Sprintf("%s/%d", kind, keyBytes), func(t *testing.T) {
-				checkLargestChange(t, sendOverHTTP(n, "b"), kind, keyBytes, coordinator.MaxOps, true)
-				checkLargestChange(t, sendOverHTTP(n, "homes"), kind, keyBytes, coordinator.MaxOps, false)
-				if kind != "increments" {
-					checkLargestChange(t, sendOverRedis(n), kind, keyBytes, 3*coordinator.MaxOps, false)
-					checkLargestChange(t, sendOverRedis(withoutHomes), kind, keyBytes, coordinator.MaxOps, true)
-				}
-			})
+			t.Logf("checking %s with a key of %d bytes", kind, keyBytes)
+			checkLargestChange(t, sendOverHTTP(n, "b"), kind, keyBytes, coordinator.MaxOps, true)
+			checkLargestChange(t, sendOverHTTP(n, "homes"), kind, keyBytes, coordinator.MaxOps, false)
+			if kind != "increments" {
+				checkLargestChange(t, sendOverRedis(n), kind, keyBytes, 3*coordinator.MaxOps, false)
+				checkLargestChange(t, sendOverRedis(withoutHomes), kind, keyBytes, coordinator.MaxOps, true)
+			}
 		}
 	}
 }

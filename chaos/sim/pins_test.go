@@ -91,7 +91,9 @@ func TestOldContextReplacesRetry(t *testing.T) {
 		resume := []func(){s.stall(0, 2), s.stall(1, 2)}
 		heal()
 		s.wait(10 * time.Second)
-		s.beginPut(s.replicas[2], coordinator.Put{Tombstone: true, Token: vclock.Token{Seen: token.Seen, Attempts: token.Attempts}, WriteID: s.newID(0), FirstAttempt: true})
+		s.beginPut(s.replicas[2], coordinator.Put{
+			Tombstone: true, Token: vclock.Token{Seen: token.Seen, Attempts: token.Attempts}, WriteID: s.newID(0), FirstAttempt: true,
+		})
 		resume[0]()
 		resume[1]()
 		s.wait(time.Minute)

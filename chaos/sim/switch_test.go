@@ -172,7 +172,7 @@ func TestFirstHomeSpreadsSmallN(t *testing.T) {
 func TestSwitchKeepsSloppyWrites(t *testing.T) {
 	playResizeScene(t, 5, switchedDB, func(s *resizeScene) {
 		name, home, fallback := s.databases[s.database], s.owners[0], s.owners[3]
-		var heals []func()
+		heals := make([]func(), 0, 3)
 		for _, m := range s.owners[:3] {
 			heals = append(heals, s.startFault(plan.Isolate, m, nil, healTimeout))
 		}

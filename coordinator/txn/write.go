@@ -20,36 +20,11 @@ func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (don
 	if err := buf.loadItems(ctx, items); err != nil {
 		return done, err
 	}
-	if m.Precondition != coordinator.PreconditionNone {
-		if done.Kinds, err = buf.visibleKinds(ctx); err == nil {
-			err = m.Precondition.Check(m.Key, m.Ops[0].Item.Kind, done.Kinds)
-		}
-		if err != nil {
-			return done, err
-		}
+	if done.Kinds, err = buf.checkPrecondition(ctx, &m); err != nil {
+		return done, err
 	}
-	expiry, before, removes := buf.expiryOp, len(buf.journal), false
-	keyExpiry, setsTTL := buf.findKeyExpiry(), false
-	for i := range m.Ops {
-		if op := &m.Ops[i]; op.Verb == kv.VerbExpire && setsTTL && buf.author.MarksTTL { // the value keeps its TTL, as at a replica
-			keyExpiry, done.Ops = *op, append(done.Ops, kv.OpDone{Was: true})
-			continue
-		}
-		at, err := buf.loadItem(ctx, m.Ops[i].Item)
-		if err != nil {
-			return done, err
-		}
-		one, err := buf.applyOp(at, &m.Ops[i])
-		if err != nil {
-			buf.undoTo(before)
-			buf.expiryOp = expiry
-			return done, err
-		}
-		done.Ops = append(done.Ops, one)
-		removes = removes || m.Ops[i].Verb == kv.VerbRemove || m.Ops[i].Verb == kv.VerbSettle
-		setsTTL = setsTTL || (m.Ops[i].Verb == kv.VerbSet && m.Ops[i].Ends != 0)
-	}
-	if err := buf.keepKeyExpiry(ctx, keyExpiry); err != nil {
+	before := len(buf.journal)
+	if done.Ops, err = buf.applyOps(ctx, m.Ops); err != nil {
 		return done, err
 	}
 	// Apply the bucket's default TTL to the key. Skip this step entirely if there is none, because its undo
@@ -61,10 +36,50 @@ func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (don
 	// Rollback needs only the oldest undo entry of each item. Later entries would keep every intermediate
 	// value in memory.
 	buf.journal = buf.journal[:before+len(slices.DeleteFunc(buf.journal[before:], func(f *undoEntry) bool { return f.before.journaled }))]
-	if removes {
+	if slices.ContainsFunc(m.Ops, func(op kv.Op) bool { return op.Verb == kv.VerbRemove || op.Verb == kv.VerbSettle }) {
 		err = buf.clearExpiryIfEmpty(ctx)
 	}
 	return done, err
+}
+
+// checkPrecondition returns the kinds of data that the key holds, and an error if the precondition of m does not allow them.
+// It reads nothing if m has no precondition.
+func (buf *WriteBuffer) checkPrecondition(ctx context.Context, m *coordinator.Mutation) ([]kv.ItemKind, error) {
+	if m.Precondition == coordinator.PreconditionNone {
+		return nil, nil
+	}
+	kinds, err := buf.visibleKinds(ctx)
+	if err != nil {
+		return kinds, err
+	}
+	return kinds, m.Precondition.Check(m.Key, m.Ops[0].Item.Kind, kinds)
+}
+
+// applyOps applies the operations of one mutation in order, and returns their results. If an operation is refused, it undoes the
+// earlier ones.
+func (buf *WriteBuffer) applyOps(ctx context.Context, ops []kv.Op) (results []kv.OpDone, err error) {
+	expiry, before := buf.expiryOp, len(buf.journal)
+	keyExpiry, setsTTL := buf.findKeyExpiry(), false
+	for i := range ops {
+		op := &ops[i]
+		if op.Verb == kv.VerbExpire && setsTTL && buf.author.MarksTTL { // the value keeps its TTL, as at a replica
+			keyExpiry, results = *op, append(results, kv.OpDone{Was: true})
+			continue
+		}
+		at, err := buf.loadItem(ctx, op.Item)
+		if err != nil {
+			return results, err
+		}
+		one, err := buf.applyOp(at, op)
+		if err != nil {
+			buf.undoTo(before)
+			buf.expiryOp = expiry
+			return results, err
+		}
+		results = append(results, one)
+		setsTTL = setsTTL || (op.Verb == kv.VerbSet && op.Ends != 0)
+	}
+	return results, buf.keepKeyExpiry(ctx, keyExpiry)
 }
 
 // findKeyExpiry returns the operation that sets the present expiry of the key's collections, or none if they have none.

@@ -272,25 +272,36 @@ func (w Writer) Extend(ctx context.Context, key kv.Key, part Contents) error {
 		_, err := w.writeDifference(ctx, diff, false)
 		return err
 	}
-	ops := part.Items
 	if diff.needsExpiry(0) {
-		got, err := w.Store.Query(ctx, coordinator.Query{Key: key, NoValues: true})
+		return w.extendWithExpiry(ctx, key, part)
+	}
+	return w.writePart(ctx, key, part, part.Items)
+}
+
+// extendWithExpiry is [Writer.Extend] for a part that has only items, whose expiry the key may not have yet.
+func (w Writer) extendWithExpiry(ctx context.Context, key kv.Key, part Contents) error {
+	got, err := w.Store.Query(ctx, coordinator.Query{Key: key, NoValues: true})
+	if err != nil {
+		return err
+	}
+	if got.Own.Exists && got.KeyExpiry != part.ItemExpiry { // the expiry would override the TTLs of an earlier part's values
+		present, err := w.Store.Get(ctx, coordinator.Get{Key: key})
 		if err != nil {
 			return err
 		}
-		if got.Own.Exists && got.KeyExpiry != part.ItemExpiry { // the expiry would override the TTLs of an earlier part's values
-			present, err := w.Store.Get(ctx, coordinator.Get{Key: key})
-			if err != nil {
-				return err
-			}
-			if part.Values = ConvertValues(present.Values); slices.ContainsFunc(part.Values, isValueWithTTL) {
-				return w.Extend(ctx, key, part)
-			}
-		}
-		if !got.Own.Exists || got.KeyExpiry != part.ItemExpiry {
-			ops = append(slices.Clip(ops), expireAt(part.ItemExpiry))
+		if part.Values = ConvertValues(present.Values); slices.ContainsFunc(part.Values, isValueWithTTL) {
+			return w.Extend(ctx, key, part)
 		}
 	}
+	ops := part.Items
+	if !got.Own.Exists || got.KeyExpiry != part.ItemExpiry {
+		ops = append(slices.Clip(ops), expireAt(part.ItemExpiry))
+	}
+	return w.writePart(ctx, key, part, ops)
+}
+
+// writePart applies ops, which store the items of part, and then removes the data if it has expired meanwhile.
+func (w Writer) writePart(ctx context.Context, key kv.Key, part Contents, ops []kv.Op) error {
 	if err := w.writeOps(ctx, coordinator.Options{}, key, ops); err != nil {
 		return err
 	}

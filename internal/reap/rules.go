@@ -76,22 +76,26 @@ func (u Rules) evaluate(s subject, now time.Time) (it Item, ok bool) {
 		return erasure, true
 	}
 	l := u.lifetimeOf(s, now)
-	p, at, due, removable := l.planRemoval()
-	parts, partsDue, hasParts := l.planParts(now)
-	// The removal of the whole record would wait for the key's items, which a value that has ended alone need not do.
-	if ok = removable && !at.After(now) && !l.haveEndedAlone(parts.Drop); ok {
-		it.Reaping, it.Due = p, due
-		for i := range l.Live {
-			it.Drop = append(it.Drop, l.Live[i].Dot)
-		}
-	} else {
-		it.Reaping, it.Due, ok = parts, partsDue, hasParts
-	}
+	it.Reaping, it.Due, ok = l.planReaping(now)
 	it.sparesItems = ok && l.mayCut() && it.Cut <= keepRecord && l.haveEndedAlone(it.Drop)
 	if ok && s.key.Kind != 0 && l.dependsOnOwn(it.Reaping) {
 		it.OwnDigest = digestOf(s.key.Own(), s.own)
 	}
 	return it, ok
+}
+
+// planReaping returns what may be removed at now, either the whole record or parts of it, and when a member may confirm that.
+func (l lifetime) planReaping(now time.Time) (p kv.Reaping, due time.Time, ok bool) {
+	p, at, due, removable := l.planRemoval()
+	parts, partsDue, hasParts := l.planParts(now)
+	// The removal of the whole record would wait for the key's items, which a value that has ended alone need not do.
+	if removable && !at.After(now) && !l.haveEndedAlone(parts.Drop) {
+		for i := range l.Live {
+			p.Drop = append(p.Drop, l.Live[i].Dot)
+		}
+		return p, due, true
+	}
+	return parts, partsDue, hasParts
 }
 
 // planParts returns what may be removed from a record that stays, and when a member may confirm that.

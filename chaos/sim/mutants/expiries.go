@@ -28,7 +28,7 @@ func remainderBugs() []plantedBug {
 	return []plantedBug{
 		bySearch.plant("remainder: a delete ignores the items", notExtended, file, "return in.left.hasItems || !in", "return !in"),
 		bySearch.plant("remainder: a delete ignores the increments", notExtended, file, " || next.Shows(0)", ""),
-		bySearch.plant("remainder: a delete always keeps the expiry", notInherited, file, "return in.left.hasItems ||", "return true ||"),
+		bySearch.plant("remainder: a delete always keeps the expiry", notInherited, file, "return in.left.hasItems || !in.left.isCertain", "return true || !in.left.isCertain"),
 		bySearch.plant("remainder: a value takes its TTL along", notExtended, file,
 			"return by.CarryExpiry(old, next, in.left.hasItems)", "return next"),
 		scene.plant("remainder: the coordinator trusts its own items", notExtended, file,

@@ -20,9 +20,9 @@ import (
 // A silent replica may still have executed the request. To prevent a second execution, each replica stores
 // its reply with the changes, under the request's id, and the next replica first looks for that reply.
 type homeCall[T any] struct {
-	sq *Sequencer
-
 	requestID // its id may be zero until the request leaves this node, unless the request is a write in a linearizable bucket
+
+	sq *Sequencer
 
 	delay   func(context.Context) time.Duration
 	isFirst bool // the client chose the request id, and says that it has not sent the request before

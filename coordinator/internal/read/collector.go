@@ -104,13 +104,7 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 	rd.pool.HedgeBudget.Earn(c.Tally.Need())
 	c.growBuffers()
 	c.beginRecording()
-	err := c.collectReplies()
-	if invariant.Enabled && err == nil {
-		c.assertQuorum()
-	}
-	if err == nil && q.Linger > 0 {
-		err = c.awaitRemaining()
-	}
+	err := c.awaitReplies(q.Linger > 0)
 	c.observeUnanswered()
 	c.endRecording(err)
 	if q.ItemQuery != nil {
@@ -120,6 +114,20 @@ func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result
 		err = nil
 	}
 	return c.Result, err
+}
+
+// awaitReplies waits for the replies that the read needs. If lingers is set, it then gives the other replicas time to reply.
+func (c *collector) awaitReplies(lingers bool) error {
+	if err := c.collectReplies(); err != nil {
+		return err
+	}
+	if invariant.Enabled {
+		c.assertQuorum()
+	}
+	if lingers {
+		return c.awaitRemaining()
+	}
+	return nil
 }
 
 // LimitToPrompt returns q as a best-effort read that ends as soon as healthy replicas would have replied. It leaves out

@@ -96,24 +96,17 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 	case errors.Is(refusal, errUnconfirmedValues):
 		in.confirmsValues, plan.query.CountSelf = true, 0
 	case errors.Is(refusal, errExpired):
-		if err := wr.searchForRenewal(ctx, in, &plan.query); err != nil {
+		if err := wr.planRenewalSearch(ctx, in, plan, now); err != nil {
 			return err
-		}
-		if !plan.hasRead {
-			plan.query = in.askAllReplicas(plan.query, now)
 		}
 	case errors.Is(refusal, ErrKindsUnknown) && (in.deletesValue() || in.setsValueTTL()):
 		wr.planItemSearch(ctx, in, plan)
 	case errors.Is(refusal, ErrKindsUnknown) && !plan.hasRead:
 		plan.query.ItemQuery = in.ItemsToRead()
 		plan.query.ItemQuery.Counts = message.ItemKinds
-	case isStale && stale.Number > plan.query.Reap:
-		// A replica has garbage-collected tombstones since the read, whose replies could now bring back deleted data.
-		plan.query.Reap = stale.Number
-	case isStale: // the replicas were sent this number, so another read would not help
-		return &kv.Error{
-			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-			Message: "tombstone garbage collection on the replicas interrupted the write: try again",
+	case isStale:
+		if err := plan.raiseReapNumber(stale); err != nil {
+			return err
 		}
 	case in.isConditionInDoubt(refusal):
 		*plan, in.readProgress = in.planRead(wr.pool.Self, now), readProgress{ReadAll: true}
@@ -124,6 +117,32 @@ func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan,
 	}
 	plan.isDue = true
 	return nil
+}
+
+// planRenewalSearch makes the next read look for a later expiry of a key that seems to have expired. If that is the write's first
+// read, it calls all replicas.
+func (wr *Writer) planRenewalSearch(ctx context.Context, in *Request, plan *readPlan, now time.Time) error {
+	if err := wr.searchForRenewal(ctx, in, &plan.query); err != nil {
+		return err
+	}
+	if !plan.hasRead {
+		plan.query = in.askAllReplicas(plan.query, now)
+	}
+	return nil
+}
+
+// raiseReapNumber makes the next read follow the round of tombstone garbage collection that a replica has reported. It returns an
+// error if the last read already did so, because another would not help.
+func (plan *readPlan) raiseReapNumber(stale *message.StaleReapError) error {
+	if stale.Number > plan.query.Reap {
+		// A replica has garbage-collected tombstones since the read, whose replies could now bring back deleted data.
+		plan.query.Reap = stale.Number
+		return nil
+	}
+	return &kv.Error{
+		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+		Message: "tombstone garbage collection on the replicas interrupted the write: try again",
+	}
 }
 
 // isConditionInDoubt reports whether a condition has failed, although an earlier attempt may have succeeded on a replica that was not

@@ -138,11 +138,15 @@ func (rep *Replication) findRemainder(own kv.Record) error {
 	var known bool
 	in.left.kinds, known = rep.listLocalKinds(own)
 	// A write below a majority does not wait for one because of a value's TTL, unless there is a sign of other data.
-	mayHaveMore := in.left.hasItems || len(in.left.kinds) > 0 || !known || (in.deletesValue() && own.HasCounterOrExpiry())
-	if !in.hasSoughtItems && in.protectsExpiry(own) && (in.needsMajority() || mayHaveMore) {
+	if !in.hasSoughtItems && in.protectsExpiry(own) && (in.needsMajority() || !known || in.hasSignOfOtherData(own)) {
 		return ErrKindsUnknown
 	}
 	return nil
+}
+
+// hasSignOfOtherData reports whether in.left or the key's record own suggests that the key holds more than a value.
+func (in *Request) hasSignOfOtherData(own kv.Record) bool {
+	return in.left.hasItems || len(in.left.kinds) > 0 || (in.deletesValue() && own.HasCounterOrExpiry())
 }
 
 // findRemainderAtHome is [Replication.findRemainder] for the key's home. If the key expires, it needs the exclusive lock,

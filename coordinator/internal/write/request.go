@@ -183,14 +183,8 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 	if err != nil {
 		return p, b, err
 	}
-	if p.N != 0 && p.N != b.NOrDefault(wr.pool.Defaults.N) {
-		if err := b.LinkMode().CheckFeatures(p.Key.Bucket, bucket.OwnN); err != nil {
-			return p, b, err
-		}
-	}
-	if n := b.NOrDefault(wr.pool.Defaults.N); b.ReplicasOnly && p.N > n && !b.Factors.Has(p.N) {
-		return p, b, message.BadRequest("n=%d is not allowed: bucket %s has replicas_only=true and n=%d: omit n, or raise the bucket's n",
-			p.N, p.Key.Bucket, n)
+	if err := wr.checkRequestedN(&p, &b); err != nil {
+		return p, b, err
 	}
 	if p.Options, err = wr.pool.ResolveOptions(p.Key, p.Options); err != nil {
 		return p, b, err
@@ -208,4 +202,19 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 	p, err = p.ApplyBucket(&b)
 	p.R = quorum.Quorum // Writes do not use r, but it is forwarded with them. Set a value that older releases can decode too.
 	return p, b, err
+}
+
+// checkRequestedN returns an error if a write asks for a replication factor that its bucket b does not allow.
+func (wr *Writer) checkRequestedN(p *message.Put, b *bucket.Entry) error {
+	n := b.NOrDefault(wr.pool.Defaults.N)
+	if p.N != 0 && p.N != n {
+		if err := b.LinkMode().CheckFeatures(p.Key.Bucket, bucket.OwnN); err != nil {
+			return err
+		}
+	}
+	if b.ReplicasOnly && p.N > n && !b.Factors.Has(p.N) {
+		return message.BadRequest("n=%d is not allowed: bucket %s has replicas_only=true and n=%d: omit n, or raise the bucket's n",
+			p.N, p.Key.Bucket, n)
+	}
+	return nil
 }

@@ -344,7 +344,8 @@ func (*searchCluster) FetchBlob(_ context.Context, _ kv.Key, _ *read.Result, d v
 func (c *searchCluster) submit(rep *Replication, pl quorum.Plan) (*Replication, error) {
 	rep.SetSlots(pl)
 	c.run.isSubmitted = true
-	records := []kv.Record{c.run.held.own}
+	records := make([]kv.Record, 0, len(rep.Slots))
+	records = append(records, c.run.held.own)
 	for _, slot := range rep.Slots[1:] {
 		records = append(records, c.run.held.receipts[c.run.findItem(slot.Key)])
 	}

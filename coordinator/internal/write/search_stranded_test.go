@@ -3,6 +3,7 @@ package write
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -169,7 +170,7 @@ func (s *strandedSearch) tryLater(l timeline, st step) {
 func (s *strandedSearch) check(l timeline) {
 	s.histories++
 	if l.storedAt.Before(l.now) {
-		l.healed = append(l.healed[:len(l.healed):len(l.healed)], s.merge(l.majority, l.stranded))
+		l.healed = append(slices.Clip(l.healed), s.merge(l.majority, l.stranded))
 	}
 	for _, r := range l.healed {
 		for _, at := range []time.Time{l.now, l.now.Add(stepGap), l.now.Add(longTTL / 2), l.now.Add(3 * longTTL)} {

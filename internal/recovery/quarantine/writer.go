@@ -272,16 +272,8 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 	if at.current = looked.Own; key.Kind != 0 {
 		at.current, own = looked.Items[0], w.KeyRecord
 	}
-	now := kv.Instant(w.Now().UnixMilli())
-	cutoff := own.Over(now)
-	at.expiredBefore, at.nextExpiry = max(looked.Cutoff, cutoff), own.NextEnd(cutoff)
-	if end := own.ValueEnd(); key.Kind == 0 && end != own.End() { // the counter has a TTL of its own
-		if kv.Instant(end) > now {
-			at.nextExpiry = end
-		} else {
-			at.expiredBefore = max(at.expiredBefore, kv.Instant(end))
-		}
-	}
+	cutoff, nextExpiry := w.findOldExpiry(key, own)
+	at.expiredBefore, at.nextExpiry = max(looked.Cutoff, cutoff), nextExpiry
 	// A restored value carries the key's expiry only as its own TTL, so the first item sets that expiry again.
 	isFirstItem := key.Kind != 0 && !slices.ContainsFunc(looked.Kinds, func(kind kv.ItemKind) bool { return kind != 0 })
 	isCovered := isFirstItem && looked.Expiry != 0 && looked.Expiry <= at.nextExpiry+coordinator.MinTTL.Milliseconds()
@@ -289,6 +281,22 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 		at.nextExpiry = looked.Expiry // the old expiry would remove the key's current data too
 	}
 	return at, nil
+}
+
+// findOldExpiry returns how own, the quarantined record of a key, limits the life of an item or counter. Values from before cutoff
+// have expired. The others expire at next, in Unix milliseconds, unless that is 0.
+func (w Writer) findOldExpiry(key kv.Key, own kv.Record) (cutoff kv.HLC, next int64) {
+	now := kv.Instant(w.Now().UnixMilli())
+	cutoff = own.Over(now)
+	next = own.NextEnd(cutoff)
+	if end := own.ValueEnd(); key.Kind == 0 && end != own.End() { // the counter has a TTL of its own
+		if kv.Instant(end) > now {
+			next = end
+		} else {
+			cutoff = max(cutoff, kv.Instant(end))
+		}
+	}
+	return cutoff, next
 }
 
 // classifySibling decides whether to restore v, one version of a counter or of a collection item such as a

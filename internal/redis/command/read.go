@@ -107,6 +107,20 @@ func (c *Call) ReadContents(key kv.Key, from coordinator.Item, limit int) (ops [
 			Verb: coordinator.VerbSet, Value: own.Own.Data, ContentType: own.Own.ContentType, Meta: own.Own.Meta, Ends: valueExpiry,
 		})
 	}
+	items, next, err := c.readCollections(key, kinds, from, limit)
+	if ops = append(ops, items...); err != nil || next.Kind != 0 {
+		return ops, next, err
+	}
+	if own.Expiry != 0 || own.IsExemptFromTTL {
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: own.Expiry})
+	}
+	return ops, next, nil
+}
+
+// readCollections is the part of [Call.ReadContents] that reads the items of the key's collections, which have the given kinds.
+func (c *Call) readCollections(
+	key kv.Key, kinds []kv.ItemKind, from coordinator.Item, limit int,
+) (ops []coordinator.Op, next coordinator.Item, err error) {
 	for _, kind := range kinds {
 		if kind == 0 || kind < from.Kind {
 			continue
@@ -119,9 +133,6 @@ func (c *Call) ReadContents(key kv.Key, from coordinator.Item, limit int) (ops [
 		if ops = append(ops, some...); err != nil || next.Kind != 0 {
 			return ops, next, err
 		}
-	}
-	if own.Expiry != 0 || own.IsExemptFromTTL {
-		ops = append(ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: own.Expiry})
 	}
 	return ops, next, nil
 }

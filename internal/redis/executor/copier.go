@@ -75,24 +75,29 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k wholekey.Contents, 
 			return k, false, err
 		}
 		for _, op := range ops {
-			switch {
-			case op.Verb == coordinator.VerbExpire:
-				if len(k.Values) > 0 {
-					k.Values[0].Ends = cmp.Or(k.Values[0].Ends, op.Ends)
-				}
-				if len(k.Items) > 0 {
-					k.ItemExpiry = op.Ends
-				}
-			case op.Item.Kind == 0:
-				k.Values = []kv.Op{op}
-			default:
-				k.Items = append(k.Items, op)
-			}
+			addToContents(&k, op)
 		}
 		if next.Kind == 0 {
 			return k, true, nil
 		}
 		from, state = next, now
+	}
+}
+
+// addToContents adds an operation that recreates a key's value, one of its items, or its expiry to k.
+func addToContents(k *wholekey.Contents, op kv.Op) {
+	switch {
+	case op.Verb == coordinator.VerbExpire:
+		if len(k.Values) > 0 {
+			k.Values[0].Ends = cmp.Or(k.Values[0].Ends, op.Ends)
+		}
+		if len(k.Items) > 0 {
+			k.ItemExpiry = op.Ends
+		}
+	case op.Item.Kind == 0:
+		k.Values = []kv.Op{op}
+	default:
+		k.Items = append(k.Items, op)
 	}
 }
 
