@@ -104,7 +104,7 @@ func (r Record) Honour(receipt Record) Record {
 		}
 		twins = append(twins, i.Dot)
 	}
-	return r.addNotes(&n)
+	return r.withTwins(all).addNotes(&n)
 }
 
 // WithExpiredAttempts notes in the receipt r that a retry has found its counter expired at the given time. [Record.Honour] then

@@ -18,6 +18,8 @@ func pinBugs() []plantedBug {
 		stranded.plant("pin: an expired attempt takes its retry along", notLost, "kv/expiry.go", "w.Value.Stamp >= since && sameWrite(v, w)", "false"),
 		stranded.plant("pin: an expired increment takes the place of its retry", notLost, "kv/receipt.go", "if expiry != 0 {", "if false {"),
 		bySearch.plant("pin: an expired value hides a later one", notLost, "kv/overwrite.go", "(r.Told() == 0 || ", "(true || "),
+		stranded.plant("pin: a context replaces only one attempt at an increment", noEffect, "kv/receipt.go", "r.withTwins(all).", "r."),
+		stranded.plant("pin: a context replaces only one attempt at a renewal", noEffect, "kv/context.go", "sameWrite(v, w) || ", "false && "),
 		settling.plant("pin: a pin that a replica lacks is settled", noEffect, pin, "firstMissing = min(firstMissing, n)", ""),
 		settling.plant("pin: a pin is settled before the stranded attempt is known", noEffect, pin, "return !r.Clock.Dominates(o.Clock.WithoutRetired(nil))", "return false"),
 		settling.plant("pin: a new pin gets a settled number", noEffect, pin, "max(r.lastPin()+1, ", "max(0, "),

@@ -94,6 +94,7 @@ func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vcl
 		return Assignment{}, err
 	}
 	s.Expires = in.followMissedExpiry(live, &s)
+	in.Token.Seen = live.ExtendOverTwins(in.Token.Seen)
 	rest, seen := in.dropReplaced(live, s.Stamp)
 	next, dot := rest.Put(s, seen, incarnation, mint, in.forgetBefore(now))
 	if s.Expires != 0 && in.isUpgraded {
@@ -102,7 +103,7 @@ func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vcl
 	if in.mayHideRivals() {
 		next = next.WithOverwrite(dot)
 	}
-	next = in.markRetry(in.replaceRetries(next))
+	next = in.markRetry(in.replaceRetries(next.WithoutOverridden(live)))
 	maxSiblings := cmp.Or(in.maxSiblings, message.SiblingsMax)
 	if in.protectsExpiry(live) && in.mayLeaveData(next) {
 		by := kv.Author{N: s.N, Stamp: s.Stamp, Session: incarnation, Mint: mint, ExpiryID: in.nameExpiry(base)}

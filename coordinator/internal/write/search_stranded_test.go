@@ -65,6 +65,7 @@ type timeline struct {
 	majority replica
 	stranded replica   // what the replica that is cut off holds; nil contents if no attempt is stranded yet
 	storedAt time.Time // when it stored the stranded attempt
+	last     replica   // the state if it has returned after the last request
 	healed   []replica // the majority's state if that replica has returned after an earlier request
 }
 
@@ -149,7 +150,11 @@ func (s *strandedSearch) tryStranding(l timeline, st step, how stranding) {
 func (s *strandedSearch) tryLater(l timeline, st step) {
 	for _, forgets := range []bool{false, true} {
 		apply := func(r replica) replica {
-			r = s.attempt(&l, st, r, attemptRun{at: l.now, isFirst: true, newActor: vclock.Actor(10 + l.n)})
+			run := attemptRun{at: l.now, isFirst: true, newActor: vclock.Actor(10 + l.n)}
+			if r == l.last { // the replica returns between the client's read and its write
+				run.clientRead = l.majority
+			}
+			r = s.attempt(&l, st, r, run)
 			if forgets && len(r.own.Live) > 0 {
 				r.contents = s.forgetIDs(r.contents, l.now)
 			} else if forgets {
@@ -158,7 +163,7 @@ func (s *strandedSearch) tryLater(l timeline, st step) {
 			return r
 		}
 		next := l
-		next.majority, next.healed = apply(l.majority), nil
+		next.majority, next.healed, next.last = apply(l.majority), nil, replica{}
 		for _, r := range l.healed {
 			next.healed = append(next.healed, apply(r))
 		}
@@ -170,7 +175,8 @@ func (s *strandedSearch) tryLater(l timeline, st step) {
 func (s *strandedSearch) check(l timeline) {
 	s.histories++
 	if l.storedAt.Before(l.now) {
-		l.healed = append(slices.Clip(l.healed), s.merge(l.majority, l.stranded))
+		l.last = s.merge(l.majority, l.stranded)
+		l.healed = append(slices.Clip(l.healed), l.last)
 	}
 	for _, r := range l.healed {
 		for _, at := range []time.Time{l.now, l.now.Add(stepGap), l.now.Add(longTTL / 2), l.now.Add(3 * longTTL)} {
@@ -195,8 +201,8 @@ var (
 		{'M', 0}, {'M', shortTTL}, {'M', midTTL}, {'M', longTTL}, {'K', 0}, {'E', shortTTL}, {'R', longTTL}, {'O', 0}, {'T', shortTTL},
 	}
 	// A put or a delete beside members can set an expiry too.
-	mixedSteps = []step{{'M', 0}, {'M', midTTL}, {'U', longTTL}, {'T', shortTTL}, {'D', 0}, {'K', 0}}
-	countSteps = []step{{'I', 0}, {'I', midTTL}, {'I', longTTL}, {'S', 0}, {'S', midTTL}, {'C', 0}, {'E', shortTTL}}
+	mixedSteps = []step{{'M', 0}, {'M', midTTL}, {'U', longTTL}, {'T', shortTTL}, {'D', 0}, {'K', 0}, {'P', 0}}
+	countSteps = []step{{'I', 0}, {'I', midTTL}, {'I', longTTL}, {'S', 0}, {'S', midTTL}, {'C', 0}, {'E', shortTTL}, {'P', 0}, {'X', 0}}
 )
 
 // TestStrandedAttempts checks that an attempt has no effect once another has succeeded, however long its replica is away.
