@@ -321,8 +321,8 @@ func markerBugs() []plantedBug {
 			name: "a retry marker is missing after a put", breaks: once,
 			pkg: "./chaos/sim", test: test,
 			file: "coordinator/internal/write/assign.go",
-			old:  "in.markRetry(in.replaceRetries(next))",
-			new:  "in.replaceRetries(next)",
+			old:  "next = in.markRetry(in.replaceRetries(",
+			new:  "next = (in.replaceRetries(",
 		},
 		{
 			name: "a retry marker is missing after a mutation", breaks: once,
