@@ -32,16 +32,17 @@ func listRemovals() []coordinator.Put {
 func TestForgottenRetryIsNotRepeated(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	set := coordinator.Put{Ops: []coordinator.Op{{Verb: coordinator.VerbSet, Value: []byte("7")}}}
-	for _, policy := range []bucket.Policy{bucket.Siblings, bucket.LWW} {
+	// A retry with a majority leaves a pin, and one without leaves a marker.
+	for policy, w := range map[bucket.Policy]quorum.Count{bucket.Siblings: quorum.Quorum, bucket.LWW: quorum.One} {
 		for i, p := range append(listRemovals(), overwriteWith("7"), coordinator.Put{Value: []byte("7")}, set) {
 			t.Run(fmt.Sprint(policy, i), func(t *testing.T) {
 				playOverwriteScene(t, policy, func(s *overwriteScene) {
 					heal := s.isolate(2)
-					p.WriteID = s.newID(0)
+					p.WriteID, p.W = s.newID(0), w
 					s.must(s.put(0, p))
 					s.forgetIDs()
 					s.wait(time.Second)
-					p.FirstAttempt = true
+					p.FirstAttempt, p.W = true, quorum.Quorum
 					if s.put(2, p) == nil {
 						t.Error("the isolated replica has acknowledged the write")
 					}
