@@ -25,11 +25,14 @@ type resizeScene struct {
 	database int
 }
 
-func playResizeScene(t *testing.T, nodes, database int, play func(*resizeScene)) {
+func playResizeScene(t *testing.T, nodes, database int, play func(*resizeScene), prepare ...func(*resizeScene)) {
 	t.Helper()
 	trials.SkipUnlessSlow(t)
 	synctest.Test(t, func(t *testing.T) {
 		s := &resizeScene{linearRun: newLinearRun(1, LinearConfig{}, nodes), t: t, database: database}
+		for _, change := range prepare {
+			change(s)
+		}
 		s.start()
 		defer s.stop()
 		s.putBucket(database, database != switchedDB)
@@ -168,7 +171,7 @@ func TestPendingWriteOutlivesItsN(t *testing.T) {
 		s.expectReply(s.owners[3], "2", "HINCRBY", key.Name, "other", "1")
 		s.wait(25 * time.Second) // the nodes drop the records that they need not store
 		s.expectReply(s.owners[3], "21", "HINCRBY", key.Name, "field", "1")
-	})
+	}, func(s *resizeScene) { s.plan.Repairs.ReapEvery = time.Hour }) // garbage collection would finish the write
 }
 
 // TestDeposedHomeAfterNewN deposes a home without its knowledge. After a change of n, it has a quorum of replicas
