@@ -3,6 +3,7 @@ package coordinator
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -17,7 +18,8 @@ import (
 
 // The search begins with an increment that only its coordinator has stored, and tries every sequence of a few further steps on
 // three real coordinators. Each increment changes a counter, a hash field and a score. After each sequence, every kind of read
-// runs on every majority, and must count each acknowledged increment once, and no increment twice.
+// runs on every majority, and must count each acknowledged increment once, and no increment twice. A delete or
+// reset must remove each increment that was acknowledged before it.
 
 var (
 	searchedField = Item{Kind: kv.ItemHash, Name: "f"}
@@ -25,7 +27,10 @@ var (
 	searchedItems = []Item{{}, searchedField, searchedScore}
 )
 
-const initialCount = 100
+const (
+	initialCount = 100
+	searchedList = 2 // the most increments that a sum lists, so that one step can fill the list
+)
 
 // counterStep is one step of a history. A step that changes nothing returns false.
 type counterStep struct {
@@ -37,7 +42,9 @@ type counterStep struct {
 type counterHistory struct {
 	w         *world
 	retriedID kv.WriteID
+	base      int                 // the number that the increments add to
 	isAcked   map[kv.WriteID]bool // has every increment that was attempted
+	wasAcked  map[kv.WriteID]bool // is isAcked at the latest delete or reset
 	hasRetry  bool
 	failure   string
 }
@@ -59,6 +66,12 @@ func listCounterSteps() (steps []counterStep) {
 		add(func(h *counterHistory) bool { return h.retry(i, 0, storesFail) }, "retry at %d, which only it stores", i)
 		add(func(h *counterHistory) bool { return h.increment(i, -1, nodeFault{}, h.w.writeID(), true) }, "add at %d", i)
 		add(func(h *counterHistory) bool { return h.readWithout(i, isDown) }, "read without %d", i)
+	}
+	for _, pair := range [][2]int{{1, 0}, {1, 2}, {0, 2}} {
+		i, k := pair[0], pair[1]
+		add(func(h *counterHistory) bool { return h.replace(i, k, remove) }, "delete at %d without %d", i, k)
+		add(func(h *counterHistory) bool { return h.replace(i, k, setToZero) }, "reset at %d without %d", i, k)
+		add(func(h *counterHistory) bool { return h.fillList(i, k) }, "fill the list at %d without %d", i, k)
 	}
 	add(func(h *counterHistory) bool { return h.readWithout(0, isSuspected) }, "read")
 	return steps
@@ -90,17 +103,42 @@ func (h *counterHistory) retry(at, down int, others nodeFault) bool {
 	return h.increment(at, down, others, h.retriedID, false)
 }
 
-// increment makes one attempt at the given node, and checks the numbers that it returns.
-func (h *counterHistory) increment(at, down int, others nodeFault, id kv.WriteID, isFirst bool) bool {
-	h.setFaults(down, isDown, at, others)
+// fillList makes increments without an attempt number, which count as retries.
+func (h *counterHistory) fillList(at, down int) bool {
+	for range searchedList {
+		h.increment(at, down, nodeFault{}, h.w.writeID(), false)
+	}
+	return true
+}
+
+func setToZero(item Item) Op { return set(item, "0") }
+
+// replace deletes or resets the counters.
+func (h *counterHistory) replace(at, down int, op func(Item) Op) bool {
+	h.setFaults(down, isDown, at, nodeFault{})
+	if _, err := h.mutate(at, op, h.w.writeID(), true); err != nil {
+		h.failf("the delete or reset returns %v", err)
+	}
+	h.base, h.wasAcked = 0, maps.Clone(h.isAcked)
+	return true
+}
+
+// mutate makes one attempt to apply an operation to each counter.
+func (h *counterHistory) mutate(at int, op func(Item) Op, id kv.WriteID, isFirst bool) (PutResult, error) {
 	n := h.w.nodes[at]
 	m := Mutation{Options: Options{N: 3, R: Quorum, W: Quorum, Timeout: time.Second}, Key: cart, WriteID: id, First: isFirst}
 	for _, item := range searchedItems {
-		m.Ops = append(m.Ops, add(item, 1))
+		m.Ops = append(m.Ops, op(item))
 	}
-	done, err := n.ServeForward(h.w.t.Context(), message.ForwardRequest{
+	return n.ServeForward(h.w.t.Context(), message.ForwardRequest{
 		Fence: message.Fence{Digest: n.View().Digest()}, Put: m.ToPut(), Fresh: isFirst,
 	})
+}
+
+// increment makes one attempt at the given node, and checks the numbers that it returns.
+func (h *counterHistory) increment(at, down int, others nodeFault, id kv.WriteID, isFirst bool) bool {
+	h.setFaults(down, isDown, at, others)
+	done, err := h.mutate(at, func(item Item) Op { return add(item, 1) }, id, isFirst)
 	if (err != nil) != (others == storesFail) {
 		h.failf("the increment returns %v", err)
 	}
@@ -146,10 +184,18 @@ func (h *counterHistory) readWithout(out int, fault nodeFault) bool {
 func (h *counterHistory) checkReads(n *node, where string, down int) {
 	ctx := h.w.t.Context()
 	check := func(name string, data []byte) { h.checkNumber(name+where, string(data), down) }
+	checkValues := func(name string, values []Value) {
+		if len(values) == 0 {
+			check(name, nil)
+		}
+		for _, v := range values {
+			check(name, v.Data)
+		}
+	}
 	hasMore := func(o *node) bool { return !o.currentFault().suspected && !n.record(cart).Covers(o.record(cart)) }
 	if !slices.ContainsFunc(h.w.nodes, hasMore) {
 		if got, err := n.reader.GetFromRecord(ctx, cart, bucket.Siblings, n.record(cart), 0); err == nil {
-			check("a listing", got.Values[0].Data)
+			checkValues("a listing", got.Values)
 		}
 	}
 	batch := []*Request{{Query: Query{Key: cart}}, {Query: Query{Key: cart, Items: searchedItems[1:]}}}
@@ -163,20 +209,32 @@ func (h *counterHistory) checkReads(n *node, where string, down int) {
 	}
 	check("a batch", batch[0].QueryResult.Own.Data)
 	check("a field in a batch", batch[1].QueryResult.Items[0].Data)
-	check("a get", got.Values[0].Data)
-	check("a page of fields", page.Pages[0].Items[0].Data)
-	check("a page of scores", []byte(members[0].Score.String()))
+	checkValues("a get", got.Values)
+	var field, score []byte
+	for _, item := range page.Pages[0].Items {
+		field = item.Data
+	}
+	for _, member := range members {
+		score = []byte(member.Score.String())
+	}
+	check("a page of fields", field)
+	check("a page of scores", score)
 }
 
+// checkNumber takes a missing counter for 0.
 func (h *counterHistory) checkNumber(source, number string, down int) {
-	least, most := initialCount, initialCount+len(h.isAcked)
-	for _, isAcked := range h.isAcked {
-		if isAcked {
+	least, most := h.base, h.base
+	for id, isAcked := range h.isAcked {
+		wasAcked, wasAttempted := h.wasAcked[id]
+		if isAcked && !wasAttempted {
 			least++
+		}
+		if !wasAcked {
+			most++
 		}
 	}
 	if n, _ := strconv.Atoi(number); n < least || (n > most && !h.hasOnlyReceipt(down)) {
-		h.failf("%s returns %s, want %d to %d", source, number, least, most)
+		h.failf("%s returns %q, want %d to %d", source, number, least, most)
 	}
 }
 
@@ -203,6 +261,13 @@ func (h *counterHistory) failf(format string, args ...any) {
 	}
 }
 
+func newCounterHistory(w *world) *counterHistory {
+	for _, n := range w.nodes {
+		n.writer.MaxListedIncrements = searchedList
+	}
+	return &counterHistory{w: w, retriedID: w.writeID(), base: initialCount, isAcked: make(map[kv.WriteID]bool)}
+}
+
 // beginCounterHistory returns a history in which node 0 has stored an increment that has reached no other node. initial holds the
 // records with which each node begins.
 func beginCounterHistory(w *world, initial []map[kv.Slot]kv.Record) *counterHistory {
@@ -212,7 +277,7 @@ func beginCounterHistory(w *world, initial []map[kv.Slot]kv.Record) *counterHist
 		n.restart()
 		n.takeReports()
 	}
-	h := &counterHistory{w: w, retriedID: w.writeID(), isAcked: make(map[kv.WriteID]bool)}
+	h := newCounterHistory(w)
 	h.increment(0, -1, storesFail, h.retriedID, true)
 	return h
 }

@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"slices"
 	"testing"
 	"time"
 
@@ -39,7 +40,7 @@ func checkFetches(t *testing.T, n *node, when string, want int) {
 // retry from the record.
 func TestRetryIsCheckedOnce(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
-		h := &counterHistory{w: w, retriedID: w.writeID(), isAcked: make(map[kv.WriteID]bool)}
+		h := newCounterHistory(w)
 		setInitialCounts(w)
 		h.increment(1, -1, nodeFault{}, w.writeID(), true)
 		checkFetches(t, w.nodes[2], "without a retry", 1)
@@ -53,9 +54,83 @@ func TestRetryIsCheckedOnce(t *testing.T) {
 		for range 2 {
 			h.increment(1, -1, nodeFault{}, w.writeID(), true)
 		}
-		if r := w.nodes[1].record(cart); len(kv.ListRetriedIncrements(&r)) > 0 {
+		if r := w.nodes[1].record(cart); slices.Contains(listIncrements(r), h.retriedID) {
 			t.Error("the counter still lists the settled retry")
 		}
+		h.checkNoFailure()
+	})
+}
+
+// listIncrements returns all increments that the sums of r list.
+func listIncrements(r kv.Record) []kv.WriteID {
+	return kv.ListRetriedIncrements(&r, time.Now().Add(time.Hour))
+}
+
+// Without faults, a sum lists only its latest increment. A failed one stays until it can no longer be retried.
+func TestListOfIncrementsStaysShort(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		h := beginCounterHistory(w, setInitialCounts(w))
+		w.nodes[0].writer.MaxListedIncrements = 10
+		checkList := func(want ...kv.WriteID) {
+			t.Helper()
+			id := w.writeID()
+			h.increment(0, -1, nodeFault{}, id, true)
+			if got := listIncrements(w.nodes[0].record(cart)); !slices.Equal(got, append(want, id)) {
+				t.Errorf("the sum lists %v, want %v and %v", got, want, id)
+			}
+		}
+		checkList(h.retriedID)
+		checkList(h.retriedID)
+		w.sleep(message.WriteIDMemory)
+		checkList()
+		h.checkNoFailure()
+	})
+}
+
+// A stranded increment gets a place in a full list, and keeps it.
+func TestStrandedIncrementInFullList(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		setInitialCounts(w)
+		h := newCounterHistory(w)
+		h.fillList(0, 2)
+		h.increment(0, -1, storesFail, h.retriedID, true)
+		h.increment(0, -1, storesFail, w.writeID(), true)
+		stranded := w.nodes[0].record(cart)
+		if !slices.Contains(listIncrements(stranded), h.retriedID) {
+			t.Error("the sum does not list the stranded increment")
+		}
+		h.increment(0, -1, storesFail, w.writeID(), true)
+		if got, want := listIncrements(w.nodes[0].record(cart)), listIncrements(stranded); !slices.Equal(got, want) {
+			t.Errorf("a list of stranded increments has changed from %v to %v", want, got)
+		}
+	})
+}
+
+// The stranded attempt can be a retry too.
+func TestStrandedRetryAfterDelete(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		setInitialCounts(w)
+		h := newCounterHistory(w)
+		h.retry(0, -1, storesFail)
+		h.retry(1, 0, nodeFault{})
+		h.replace(1, 0, remove)
+		h.readWithout(2, isDown)
+		h.checkNoFailure()
+	})
+}
+
+// A first attempt that reaches a majority after its retry stays listed, because the third replica may still lack its receipt.
+func TestLateFirstAttemptStaysListed(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		h, initial := newCounterHistory(w), setInitialCounts(w)
+		h.increment(0, 2, nodeFault{}, h.retriedID, true)
+		w.nodes[1].replaceDisk(initial[1]) // the attempt is still on its way to this node
+		h.retry(2, 0, nodeFault{})
+		h.replace(2, 0, remove)
+		h.copyRecords(0, 1, true)
+		h.copyRecords(0, 1, false)
+		h.increment(0, 1, nodeFault{}, w.writeID(), true)
+		h.readWithout(1, isDown)
 		h.checkNoFailure()
 	})
 }
@@ -63,7 +138,7 @@ func TestRetryIsCheckedOnce(t *testing.T) {
 // A replica that lacks the receipt may still apply the first attempt, so its reply does not end the checks.
 func TestFirstAttemptAfterCheckedRetry(t *testing.T) {
 	runWorld(t, 3, func(w *world) {
-		h := &counterHistory{w: w, retriedID: w.writeID(), isAcked: make(map[kv.WriteID]bool)}
+		h := newCounterHistory(w)
 		initial := setInitialCounts(w)
 		h.increment(0, -1, storesFail, h.retriedID, true)
 		stored := w.nodes[0].copyDisk()

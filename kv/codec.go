@@ -306,11 +306,23 @@ func readMeta(rd *wire.Reader) []Meta {
 	}
 	meta := make([]Meta, 0, min(n, 16))
 	for i := 0; i < n && rd.Err() == nil; i++ {
-		m := Meta{Name: rd.String(maxFieldBytes), Value: rd.String(maxFieldBytes)}
+		m := Meta{Name: readFieldName(rd), Value: rd.String(maxFieldBytes)}
 		rd.RejectIf(i > 0 && CompareMeta(meta[i-1], m) >= 0)
 		meta = append(meta, m)
 	}
 	return meta
+}
+
+// readFieldName reads the name of a metadata field. It does not allocate for the fields that every sum has.
+func readFieldName(rd *wire.Reader) string {
+	switch name := rd.Bytes(maxFieldBytes); string(name) {
+	case rootField:
+		return rootField
+	case listField:
+		return listField
+	default:
+		return string(name)
+	}
 }
 
 // recordVersionNotes is the format version, stored in the first byte, of a record that needs features such as

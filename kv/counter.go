@@ -90,10 +90,10 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 		out.Mine.Actor = mine.ListActors()[1]
 	}
 	next := total{from: r.Clock.Counter(out.Mine.Actor)}
-	var retries []Meta
+	var list []Meta
 	out.Set = r.Without(func(v Version) bool {
 		if v.Value.Kind == KindTotal && v.Dot.Actor == out.Mine.Actor {
-			next, retries = totalOf(&v.Value), findRetries(&v.Value)
+			next, list = totalOf(&v.Value), findList(&v.Value)
 			return true
 		}
 		return isDelete(&v.Value) // drop tombstones too: the version vector still records what they removed
@@ -105,7 +105,7 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 		s.Meta = rootMeta(r.chooseRoot(vclock.Dot{Actor: out.Mine.Actor, Counter: r.Clock.Counter(out.Mine.Actor) + 1}, by))
 	}
 	if !by.Home {
-		s.Meta = append(s.Meta, retries...)
+		s.Meta = append(s.Meta, list...)
 	}
 	out, dot := by.putSibling(out, s)
 	out.Mine = mine

@@ -2,72 +2,112 @@ package kv
 
 import (
 	"slices"
+	"strings"
+	"time"
 
 	"github.com/starling-kv/starling/vclock"
 )
 
 // A counter and its receipts are separate records, which reads and repairs merge separately. A merged counter can therefore
-// include two attempts at one increment before any replica has applied [Record.Honour]. One of the two is always a retry, so each
-// sum lists the write IDs of the retries that it includes. A reader then knows which receipts to fetch. Only the sum's actor
-// changes the list, as part of an increment.
+// include an attempt at an increment that [Record.Honour] has yet to cancel. So each sum lists the write IDs of its increments that
+// may need this. A retry leaves a marker in the counter's version vector, which survives a delete. A reader fetches the receipts of
+// the listed IDs that such a marker covers. Only the sum's actor changes the list, as part of an increment.
 
-// retriesField is the name of the metadata field in which a sum stores its retries, as concatenated write IDs in ascending order.
-const retriesField = "retries"
+// listField is the name of the metadata field in which a sum stores its list, as concatenated write IDs in the order of the increments.
+const listField = "unsettled"
 
-// MaxListedRetries is the most retries that one sum lists.
-const MaxListedRetries = 256
-
-// findRetries returns the metadata field with the retries of the sum s, or nil.
-func findRetries(s *Sibling) []Meta {
-	if last := len(s.Meta) - 1; last >= 0 && s.Kind == KindTotal && s.Meta[last].Name == retriesField {
+// findList returns the metadata field with the list of the sum s, or nil.
+func findList(s *Sibling) []Meta {
+	if last := len(s.Meta) - 1; last >= 0 && s.Kind == KindTotal && s.Meta[last].Name == listField {
 		return s.Meta[last:]
 	}
 	return nil
 }
 
-func appendRetries(ids []WriteID, s *Sibling) []WriteID {
-	for _, field := range findRetries(s) {
+// readList calls visit for each write ID that the sum s lists.
+func readList(s *Sibling, visit func(WriteID)) {
+	for _, field := range findList(s) {
 		for rest := field.Value; len(rest) >= len(WriteID{}); rest = rest[len(WriteID{}):] {
 			var id WriteID
 			copy(id[:], rest)
-			ids = append(ids, id)
+			visit(id)
 		}
 	}
-	return ids
 }
 
-// ListRetriedIncrements returns the write IDs of the increments that r may count twice, unless their receipts are applied to it.
-// It takes a pointer because every read calls it.
-func ListRetriedIncrements(r *Record) (ids []WriteID) {
-	if r.Home != nil { // see [Record.Honour]
+// FindLastRetry returns the latest time in the ID of an increment whose retry may have written r, or the zero time. It takes a
+// pointer because every read calls it.
+func FindLastRetry(r *Record) (last time.Time) {
+	for _, d := range r.Clock {
+		if d.Actor == clientRetries || d.Actor == nodeRetries || d.Actor == earlyRetries {
+			if at := r.Clock.MarkerTime(d.Actor); at.After(last) {
+				last = at
+			}
+		}
+	}
+	return last
+}
+
+// ListRetriedIncrements returns the write IDs of the increments that r may count wrongly, unless their receipts are applied to it.
+// lastRetry is the result of [FindLastRetry] for the merge of r with the other replicas' records.
+func ListRetriedIncrements(r *Record, lastRetry time.Time) (ids []WriteID) {
+	if lastRetry.IsZero() || r.Home != nil { // see [Record.Honour]
 		return nil
 	}
 	for i := range r.Live {
-		if s := &r.Live[i].Value; len(s.Meta) > 0 {
-			ids = appendRetries(ids, s)
-		}
+		readList(&r.Live[i].Value, func(id WriteID) {
+			if !id.Issued().After(lastRetry) {
+				ids = append(ids, id)
+			}
+		})
 	}
 	return ids
 }
 
-// EditRetriedIncrements passes edit the retries of the sum that an increment has just written, and stores the result in their
-// place. before is the version vector from before that increment.
-func (r Record) EditRetriedIncrements(before vclock.Clock, edit func([]WriteID) []WriteID) Record {
+// Listing says whether an increment stays in the list of its sum.
+type Listing uint8
+
+// The values of [Listing].
+const (
+	ListingEnded    Listing = iota // no reader needs the receipt
+	ListingOptional                // the entry gives way to a new one if the list is full
+	ListingRequired
+)
+
+// ListIncrement adds id to the list of the sum that an increment has just written, and drops the entries that have ended according to
+// classify. before is the version vector from before that increment. It reports whether id is listed, which it is unless r has no new
+// sum, or the list has at least limit entries and all are required.
+//
+// The newest optional entry gives way first, because the oldest are from the time when a replica became unreachable. The sum is changed
+// in place, so r must not be shared yet.
+func ListIncrement(r *Record, before vclock.Clock, id WriteID, limit int, classify func(WriteID) Listing) bool {
 	at := slices.IndexFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindTotal && !before.Covers(v.Dot) })
 	if at < 0 {
-		return r
+		return false
 	}
-	r.Live = slices.Clone(r.Live)
 	s := &r.Live[at].Value
-	ids := edit(appendRetries(nil, s))
-	slices.SortFunc(ids, WriteID.Compare)
-	value := make([]byte, 0, len(ids)*len(WriteID{}))
-	for _, id := range ids {
-		value = append(value, id[:]...)
+	ids, optional := make([]WriteID, 0, 64), -1
+	readList(s, func(listed WriteID) {
+		switch classify(listed) {
+		case ListingEnded:
+			return
+		case ListingOptional:
+			optional = len(ids)
+		case ListingRequired:
+		}
+		ids = append(ids, listed)
+	})
+	switch {
+	case len(ids) < limit:
+		ids = append(ids, id)
+	case optional >= 0:
+		ids = append(slices.Delete(ids, optional, optional+1), id)
 	}
-	s.Meta = append([]Meta(nil), s.Meta[:len(s.Meta)-len(findRetries(s))]...)
-	if len(ids) > 0 {
-		s.Meta = append(s.Meta, Meta{Name: retriesField, Value: string(value)})
+	var list strings.Builder
+	list.Grow(len(ids) * len(id))
+	for i := range ids {
+		list.Write(ids[i][:])
 	}
-	return r
+	s.Meta = append(s.Meta[:len(s.Meta)-len(findList(s))], Meta{Name: listField, Value: list.String()})
+	return ids[len(ids)-1] == id
 }

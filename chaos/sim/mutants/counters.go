@@ -4,13 +4,27 @@ package main
 func counterBugs() []plantedBug {
 	const once = "a read of a majority counts a retried increment once"
 	const reads, checks = "coordinator/internal/read/duplicates.go", "coordinator/internal/read/retrychecks.go"
-	const writes = "coordinator/internal/write/increments.go"
+	const writes, lists = "coordinator/internal/write/increments.go", "kv/retriedincrement.go"
 	by := func(test string) site { return site{"./coordinator", test} }
 	search := by("TestEveryCounterHistory")
 	return []plantedBug{
-		search.plant("duplicate: a retry is not listed", once, writes, "ids = append(ids, in.WriteID)", "_ = ids"),
-		search.plant("duplicate: an increment drops the retries that are not settled", once, writes,
-			"return rep.wr.reader.IsRetrySettled(rep.Slots[i].Key, id)", "return true"),
+		search.plant("duplicate: only retries are listed", once, writes, "return in.isUpgraded &&", "return !in.Fresh && in.isUpgraded &&"),
+		by("TestStrandedRetryAfterDelete").plant("duplicate: a retry is not listed", once, writes,
+			"return in.isUpgraded &&", "return in.Fresh && in.isUpgraded &&"),
+		by("TestListOfIncrementsStaysShort").plant("duplicate: an increment drops a stranded one from the list", once, writes,
+			"wr.unconfirmed.add(keyedWrite{in.WriteID, keyHash})", "_ = keyHash"),
+		search.plant("duplicate: only the reply that lists an item's increment is searched for the marker", once, reads,
+			"r, lastRetries[item])", "r, kv.FindLastRetry(r))"),
+		by("TestLateFirstAttemptStaysListed").plant("duplicate: a majority ends the listing of a retried increment", once, writes,
+			"return kv.ListingOptional", "return kv.ListingEnded"),
+		by("TestStrandedIncrementInFullList").plant("duplicate: a full list keeps its optional entries", once, lists,
+			"case optional >= 0:", "case false && optional >= 0:"),
+		by("TestStrandedIncrementInFullList").plant("duplicate: a stranded increment gives way in a full list", once, writes,
+			"return kv.ListingRequired", "return kv.ListingOptional"),
+		by("TestListOfIncrementsStaysShort").plant("duplicate: acknowledged increments fill the list", once, writes,
+			"unconfirmed.remove(write)", "_ = write"),
+		by("TestListOfIncrementsStaysShort").plant("duplicate: failed increments fill the list", once, writes,
+			"id.Issued().After(tooOldToRetry)", "!tooOldToRetry.IsZero()"),
 		search.plant("duplicate: an increment returns its sum unchecked", once, writes, "done[at].Number = n", "_ = n"),
 		search.plant("duplicate: only the replicas of the read are asked for receipts", once, reads,
 			"(!isUp || slices.Contains(silent, id) ||", "(isUp || !isUp || slices.Contains(silent, id) ||"),

@@ -13,8 +13,8 @@ import (
 )
 
 // A counter may include both a retried increment and its first attempt, until the replicas have exchanged the increment's receipt.
-// A read that returned that number would be followed by a lower one. So a read of a majority fetches the receipts of the retries
-// that a counter lists ([kv.ListRetriedIncrements]), and cancels the duplicates in its result.
+// A read that returned that number would be followed by a lower one. So a read of a majority fetches the receipts of the listed
+// increments that may have been retried ([kv.ListRetriedIncrements]), and cancels the duplicates in its result.
 //
 // The check is needed even if the replies agree, and asks the other replicas too, because a repair or a later increment can copy
 // the first attempt without its receipt.
@@ -30,15 +30,15 @@ func (d Duplicates) Cancel(counter kv.Key, r kv.Record) kv.Record {
 	return r
 }
 
-// RetriedIncrements lists retries of increments, all under one key.
+// RetriedIncrements lists increments that may have been retried, all under one key.
 type RetriedIncrements struct {
 	receipts []kv.Key
 	n        int // the largest replication factor of their counters
 }
 
-// Add adds the retries that the record r of a counter lists.
-func (ri *RetriedIncrements) Add(counter kv.Key, r *kv.Record) {
-	for _, id := range kv.ListRetriedIncrements(r) {
+// Add adds the result of [kv.ListRetriedIncrements] for the record r of a counter.
+func (ri *RetriedIncrements) Add(counter kv.Key, r *kv.Record, lastRetry time.Time) {
+	for _, id := range kv.ListRetriedIncrements(r, lastRetry) {
 		ri.receipts, ri.n = append(ri.receipts, counter.Receipt(id)), max(ri.n, int(r.NMax))
 	}
 }
@@ -46,25 +46,42 @@ func (ri *RetriedIncrements) Add(counter kv.Key, r *kv.Record) {
 // IsEmpty reports whether no retry has been added.
 func (ri *RetriedIncrements) IsEmpty() bool { return len(ri.receipts) == 0 }
 
-// listRetries returns the retries in all counters of the replies. ranges are those of the query.
+// listRetries returns the retried increments in all counters of the replies. ranges are those of the query.
 func (res *Result) listRetries(key kv.Key, ranges []message.Range) (ri RetriedIncrements) {
-	ri.Add(key, &res.Merged)
+	ri.Add(key, &res.Merged, kv.FindLastRetry(&res.Merged))
+	// The items are not merged yet. One replica may list an increment, while only another has the marker of its retry.
+	var lastRetries map[message.Item]time.Time
+	res.visitItems(ranges, func(item message.Item, r *kv.Record) {
+		if last := kv.FindLastRetry(r); !last.IsZero() && last.After(lastRetries[item]) {
+			if lastRetries == nil {
+				lastRetries = make(map[message.Item]time.Time)
+			}
+			lastRetries[item] = last
+		}
+	})
+	if lastRetries != nil {
+		res.visitItems(ranges, func(item message.Item, r *kv.Record) { ri.Add(item.Of(key), r, lastRetries[item]) })
+	}
+	return ri
+}
+
+// visitItems calls visit for each replica's record of each item.
+func (res *Result) visitItems(ranges []message.Range, visit func(message.Item, *kv.Record)) {
 	for i := range res.Replies {
 		found := res.Replies[i].ItemResult
 		if found == nil {
 			continue
 		}
 		for at := range min(len(res.Items), len(found.Items)) {
-			ri.Add(res.Items[at].Of(key), &found.Items[at])
+			visit(res.Items[at], &found.Items[at])
 		}
 		for at := range min(len(ranges), len(found.Pages)) {
 			page := &found.Pages[at]
 			for k := range page.Records {
-				ri.Add(key.Of(ranges[at].Kind, page.Names[k]), &page.Records[k])
+				visit(message.Item{Kind: ranges[at].Kind, Name: page.Names[k]}, &page.Records[k])
 			}
 		}
 	}
-	return ri
 }
 
 // MayHaveDuplicates reports whether a result without ranges may count an increment twice. A shortcut must then leave the key to

@@ -163,7 +163,8 @@ func (vr *valueReader) readLocal(i int) {
 	if !ok || len(record.Pending()) > 0 || record.Outside() || (digest != 0 && !record.Shows(0)) {
 		return
 	}
-	if slices.ContainsFunc(kv.ListRetriedIncrements(&record), func(id kv.WriteID) bool { return !vr.rd.IsRetrySettled(key, id) }) {
+	retried := kv.ListRetriedIncrements(&record, kv.FindLastRetry(&record))
+	if slices.ContainsFunc(retried, func(id kv.WriteID) bool { return !vr.rd.IsRetrySettled(key, id) }) {
 		return
 	}
 	others := vr.options.R.Of(len(owners)) - 1

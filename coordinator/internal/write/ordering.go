@@ -45,6 +45,6 @@ func (leaderless) mayArriveLate(id kv.WriteID) bool { return !id.IsZero() }
 
 func (leaderless) epoch(*Replication) uint64 { return 0 }
 
-func (leaderless) noteQuorum(*Replication) {}
+func (leaderless) noteQuorum(rep *Replication) { rep.confirmIncrements() }
 
 func (leaderless) noteFailure(*Replication, error) {}

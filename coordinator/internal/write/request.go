@@ -21,6 +21,10 @@ type Writer struct {
 	pool     *fanout.Pool
 	reader   Reader
 	newActor func() vclock.Actor // bound once, which saves each write an allocation
+
+	// MaxListedIncrements is the most increments that one sum lists: see [kv.ListIncrement]. Only tests change it.
+	MaxListedIncrements int
+	unconfirmed         unconfirmedWrites
 }
 
 // Reader is the part of [read.Reader] that reads the data on which a write depends.
@@ -37,7 +41,7 @@ type Reader interface {
 
 // NewWriter returns a writer that reaches replicas through pool.
 func NewWriter(pool *fanout.Pool, reader Reader) *Writer {
-	return &Writer{pool: pool, reader: reader, newActor: pool.NewActor}
+	return &Writer{pool: pool, reader: reader, newActor: pool.NewActor, MaxListedIncrements: 256}
 }
 
 // Request is a write as the coordinating node executes it. The client's options are in [message.Put].
