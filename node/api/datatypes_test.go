@@ -112,7 +112,7 @@ func (m *memoryItems) Query(_ context.Context, l coordinator.Query) (coordinator
 		data, there := m.items[item.Of(l.Key)]
 		return coordinator.Entry{Name: item.Name, Exists: there, Data: []byte(data)}
 	}
-	got := coordinator.QueryResult{Own: show(coordinator.Item{}), Expiry: m.expiry}
+	got := coordinator.QueryResult{Own: show(coordinator.Item{}), Expiry: m.expiry, KeyExpiry: m.expiry}
 	for _, item := range l.Items {
 		got.Items = append(got.Items, show(item))
 	}

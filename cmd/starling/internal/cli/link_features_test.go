@@ -76,7 +76,8 @@ var linkedFeatures = []struct{ name, script string }{
 		east GET /kv/$B/renewed ~> status 404`},
 	{"values that expired before the link", `
 		both bucket set $B --policy=lww
-		east PUT /kv/$B/k?ttl=1s old
+		east PUT /kv/$B/k old
+		east POST /expire/$B/k {"ttl":"1s"}
 		east GET /kv/$B/k ~> status 404
 		east PUT /kv/$B/k?ttl=1h&w=all new
 		east copies => 3 with a cut
