@@ -140,9 +140,12 @@ func (p *pass) scanRecords(ctx context.Context) {
 
 // finishWrites has the pending writes applied that the scan has found. If their home has died and the group is idle, they would
 // otherwise stay forever, along with the data that they delete. After one failure, the rest wait for the next pass.
+//
+// So do all in the first cycle. A home that begins before the other nodes are up cannot compare its data with theirs, and must then
+// read each key from a quorum.
 func (p *pass) finishWrites(ctx context.Context) {
 	for _, log := range p.unfinished {
-		p.hasNoHome = p.hasNoHome || p.FinishWrites(ctx, log) != nil
+		p.hasNoHome = p.hasNoHome || p.isStarting.Load() || p.FinishWrites(ctx, log) != nil
 	}
 	p.unfinished = nil
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
@@ -139,6 +140,8 @@ type Reaper struct {
 	stats Stats
 
 	schedules scheduleSet
+	// isStarting is set during the first cycle of Run.
+	isStarting atomic.Bool
 
 	passLock chan struct{} // semaphore held by the running pass
 	// The following fields are guarded by passLock.
@@ -190,7 +193,7 @@ func (r *Reaper) randomBelow(below uint64) uint64 {
 
 // Run garbage-collects in cycles until ctx is canceled.
 func (r *Reaper) Run(ctx context.Context) {
-	for ctx.Err() == nil {
+	for r.isStarting.Store(true); ctx.Err() == nil; r.isStarting.Store(false) {
 		begun := time.Now() // not r.Now, which steps back if a wrong clock is corrected
 		r.runCycle(ctx)
 		every := r.Interval - time.Duration(r.randomBelow(uint64(max(1, r.Interval/8))))
