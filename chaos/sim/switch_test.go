@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -93,6 +94,10 @@ func TestReservedBucketNeedsNoSwitch(t *testing.T) {
 			s.t.Fatal(err)
 		}
 		if err := put(at, coordinator.Options{}); err != nil {
+			s.t.Error(err)
+		}
+		key.Bucket = bucket.RedisCursors // the first SCAN creates it
+		if err := cmp.Or(s.changeBucket(at, key.Bucket, bucket.Change{Home: true}), put(at, coordinator.Options{})); err != nil {
 			s.t.Error(err)
 		}
 	})

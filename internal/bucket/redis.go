@@ -25,16 +25,20 @@ const (
 	firstSingleGroupDB = 8
 )
 
+// RedisCursors is the bucket in which the Redis port stores the cursors of SCAN and its relatives.
+const RedisCursors = "redis-cursors"
+
 // RedisBaseName returns the default name of a Redis database's bucket, without the suffix for its key groups.
 func RedisBaseName(db int) string { return fmt.Sprintf(redisNameFormat, db) }
 
-// IsReserved reports whether a bucket has never been created, and has a name with which Redis databases are created on first
+// IsReserved reports whether a bucket has never been created, and has a name with which the Redis port creates buckets on first
 // use. That must work while a member is unreachable, so no member may hold writes that a home's quorum could miss:
 //
 //   - A reserved bucket refuses the writes that need no majority of the default n replicas.
 //   - Creating it without homes, which ends that refusal, needs all members.
 func (e Entry) IsReserved(name string) bool {
-	return e.Generation == 0 && !e.HasHomes && (kv.HasSlots(name) || (strings.HasPrefix(name, "redis-") && kv.Grouped(name)))
+	return e.Generation == 0 && !e.HasHomes &&
+		(kv.HasSlots(name) || name == RedisCursors || (strings.HasPrefix(name, "redis-") && kv.Grouped(name)))
 }
 
 // RedisBucket returns the bucket that a Redis database uses, given the buckets that exist.

@@ -9,6 +9,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/proto"
 	"github.com/starling-kv/starling/kv"
@@ -18,7 +19,7 @@ import (
 // therefore stored in the cluster as an ordinary value, with the cursor as its key, so that any node can
 // continue the scan. The cursor is a hash of the position, so repeated scans reuse the same record.
 const (
-	cursorBucket = "redis-cursors"
+	cursorBucket = bucket.RedisCursors
 	cursorTTL    = time.Hour
 	// cursorBits is the width of a cursor. Some clients parse cursors as 64-bit floats, which hold 53 bits
 	// exactly.
