@@ -33,6 +33,9 @@ func TestExamples(t *testing.T) {
 	cluster := clustertest.New(t, 3, 3)
 	cluster.Redis = true
 	nodes := cluster.StartFounders()
+	for _, name := range []string{"example-carts", "example-locks", "example-sessions"} { // turning homes on needs all members
+		mustSend(t, http.MethodPut, nodes[0].Admin, "/buckets/"+name, `{"home": true}`, http.StatusOK)
+	}
 	nodes[0].Kill()
 
 	// The examples mostly wait, so they all run concurrently, regardless of the -parallel flag.
