@@ -35,7 +35,7 @@ const (
 
 func namePin(id WriteID) vclock.Actor { return vclock.Actor(xxhash.Sum64(id[:]) | 1) }
 
-// numberPin returns the number of the pin d, or 0 if d is no pin.
+// numberPin returns the number of the pin d, or 0 if d is not a pin.
 func numberPin(d vclock.Dot) int64 {
 	if !d.IsMarker() || d.Counter&pinTag == 0 {
 		return 0

@@ -70,7 +70,7 @@ type Listing uint8
 // The values of [Listing].
 const (
 	ListingEnded    Listing = iota // no reader needs the receipt
-	ListingOptional                // the entry gives way to a new one if the list is full
+	ListingOptional                // a new entry replaces this one if the list is full
 	ListingRequired
 )
 
@@ -78,7 +78,7 @@ const (
 // classify. before is the version vector from before that increment. It reports whether id is listed, which it is unless r has no new
 // sum, or the list has at least limit entries and all are required.
 //
-// The newest optional entry gives way first, because the oldest are from the time when a replica became unreachable. The sum is changed
+// The newest optional entry is dropped first, because the oldest are from the time when a replica became unreachable. The sum is changed
 // in place, so r must not be shared yet.
 func ListIncrement(r *Record, before vclock.Clock, id WriteID, limit int, classify func(WriteID) Listing) bool {
 	at := slices.IndexFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindTotal && !before.Covers(v.Dot) })

@@ -143,7 +143,7 @@ func (r Record) findLastMarkedEnd() (end int64) {
 }
 
 // ExtendExpiry returns next, in which a value that expires at valueEnd has replaced values of old, for a key that has
-// collections. They keep the expiry that old gives them, or get valueEnd if that is later. The value alone would postpone the
+// collections. They keep the expiry that old gives them, or get valueEnd if that is later. By itself, the value would postpone the
 // expiry only for as long as it stays, and the collections would vanish when the next put replaces it.
 func (by Author) ExtendExpiry(old, next Record, valueEnd int64) Record {
 	explicit, end := old.findExpiries()

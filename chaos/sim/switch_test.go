@@ -220,7 +220,7 @@ func TestSwitchFencesFallbackNodes(t *testing.T) {
 	})
 }
 
-// A node has heard of the homes from a home's request. It must not use the old n, which the same change may have replaced.
+// A node has learned of the homes from a home's request. It must not use the old n, which the same change may have replaced.
 func TestSwitchAwaitsTheChange(t *testing.T) {
 	playResizeScene(t, 3, switchedDB, func(s *resizeScene) {
 		key, at := s.findKey(s.database, "k"), s.owners[0]

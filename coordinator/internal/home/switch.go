@@ -184,7 +184,7 @@ func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) err
 }
 
 // hasMigrated reports whether all replicas have every record from before the bucket had homes. While release 0.8 runs, a node
-// that has only heard of the homes has no mark of that in its table, and its entry may describe an earlier migration.
+// that has only learned of the homes has no mark of that in its table, and its entry may describe an earlier migration.
 func (hr *homeRequest) hasMigrated() bool {
 	b, err := hr.sq.pool.BucketOf(hr.key)
 	return err == nil && b.HasMigratedToHomes() && hr.sq.pool.OldestRelease() >= release.V09
