@@ -19,6 +19,11 @@ import (
 	"github.com/starling-kv/starling/node/resp"
 )
 
+// isStalled reports whether a change has left a stalled disk's queue. That says nothing about its size, so the senders repeat it.
+func isStalled(reply string, since time.Time) bool {
+	return strings.Contains(reply, "the node's disk is overloaded") && time.Since(since) < time.Minute
+}
+
 // changeSender sets count items of a collection to a number, and reports whether the change was refused as too large.
 type changeSender func(t *testing.T, kind, key string, count, number int) (isRefused bool)
 
@@ -39,6 +44,10 @@ func sendOverHTTP(n *Node, bucketName string) changeSender {
 		url := fmt.Sprintf("%s/v1/%s/%s/%s?w=all&timeout=30s", n.ClientURL(), strings.Replace(kind, "increments", "zset", 1), bucketName, key)
 		header := map[string]string{"X-Starling-Write-Id": kv.NewWriteID(time.Now(), randomUint64).String(), "X-Starling-Attempt": "1"}
 		res := doRequest(t, http.MethodPost, url, header, strings.NewReader(string(body)))
+		for began := time.Now(); isStalled(res.body, began); {
+			delete(header, "X-Starling-Attempt")
+			res = doRequest(t, http.MethodPost, url, header, strings.NewReader(string(body)))
+		}
 		isRefused := res.status == http.StatusRequestEntityTooLarge && strings.Contains(res.body, "not_applied")
 		if res.status != http.StatusOK && !isRefused {
 			t.Fatalf("%d items: %d %.300s, want 200 or 413", count, res.status, res.body)
@@ -67,10 +76,12 @@ func sendOverRedis(n *Node) changeSender {
 		if err := conn.SetDeadline(time.Now().Add(time.Minute)); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := conn.Write(command); err != nil {
-			t.Fatal(err)
+		var reply string
+		for began := time.Now(); err == nil && (reply == "" || isStalled(reply, began)); {
+			if _, err = conn.Write(command); err == nil {
+				reply, err = bufio.NewReader(conn).ReadString('\n')
+			}
 		}
-		reply, err := bufio.NewReader(conn).ReadString('\n')
 		isRefused := strings.HasPrefix(reply, "-ERR") && strings.Contains(reply, "send fewer items")
 		if err != nil || !strings.HasPrefix(reply, ":") && !isRefused {
 			t.Fatalf("%d items: %.300s, %v, want a number or a refusal with the remedy", count, reply, err)
