@@ -46,7 +46,9 @@ func (d *Disk) Open() engine.Engine {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.generation++
-	d.makeDurable() // [engine.Engine] promises that data found at open is durable
+	// [engine.Engine] promises that data found at open is durable. That includes the commits of a failed sync, which badger
+	// copies from its log to a new table.
+	d.durable, d.unsynced, d.unsyncedBytes = d.current.clone(), nil, 0
 	return &memEngine{disk: d, generation: d.generation}
 }
 
@@ -130,8 +132,8 @@ type fault struct {
 func (d *Disk) FailCommit(k int, err error) { d.scheduleFault(fault{remaining: k, err: err}) }
 
 // FailSync makes the k-th sync from now fail with err. The next sync has k = 1. The unsynced commits stay
-// visible, but a crash loses them even after a later successful sync. This mimics operating systems that drop
-// the pages that they failed to write.
+// visible, but a crash of this engine loses them even after a later successful sync. This mimics operating
+// systems that drop the pages that they failed to write.
 func (d *Disk) FailSync(k int, err error) { d.scheduleFault(fault{sync: true, remaining: k, err: err}) }
 
 // Heal cancels all scheduled faults.

@@ -127,6 +127,21 @@ func TestFailedSyncIsVisibleAndNeverDurable(t *testing.T) {
 	}
 }
 
+func TestOpenMakesFailedSyncDurable(t *testing.T) {
+	d := memory.New()
+	e := d.Open()
+	d.FailSync(1, errInjected)
+	enginetest.Commit(t, e, false, "a", "1")
+	if err := e.Close(); !errors.Is(err, errInjected) {
+		t.Fatalf("close: %v", err)
+	}
+	found := hasKey(t, d.Open(), "a")
+	d.Crash(memory.LoseAll)
+	if kept := hasKey(t, d.Open(), "a"); !found || !kept {
+		t.Errorf("found at open: %v, kept after a crash: %v, want both", found, kept)
+	}
+}
+
 func TestCapacity(t *testing.T) {
 	d := memory.New()
 	e := d.Open()
