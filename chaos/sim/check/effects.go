@@ -205,13 +205,23 @@ func (h *History) checkMonotonic(r, v *Operation) []Violation {
 }
 
 // mayReturn reports whether the value v may be visible again after the read gone has omitted it. That is so if an extension of
-// its TTL had not reached a majority yet, or if last write wins had only hidden it behind a value that may have been deleted.
+// its TTL had not reached a majority yet, or if it was only hidden behind a concurrent value that may have been removed since.
 func (h *History) mayReturn(v, gone *Operation) bool {
 	return h.hasOp(v.Key, func(o *Operation) bool {
 		if h.mayExtendExpiry(o, v, gone) {
 			return o.Begin < gone.End && (!o.HasMajority() || !o.precedes(gone))
 		}
-		return o.Kind == plan.Delete && h.plan.Mix.IsLastWriteWins() && !h.plan.Mix.Bucket.Home && h.mayBeHidden(v, gone)
+		isUncovered := o.Kind == plan.Delete && h.plan.Mix.IsLastWriteWins() && h.mayBeHidden(v, gone)
+		return !h.plan.Mix.Bucket.Home && (isUncovered || h.replacesOnlyRival(o, v, gone))
+	})
+}
+
+// replacesOnlyRival reports whether the read gone shows an overwrite that was concurrent with the overwrite v, and the context of
+// the write o covers that rival, but not v.
+func (h *History) replacesOnlyRival(o, v, gone *Operation) bool {
+	return v.Condition == plan.Overwrite && !o.ReplacesAll && !o.Must.Has(v.ID) && h.hasOp(v.Key, func(w *Operation) bool {
+		isRival := w.Condition == plan.Overwrite && !w.precedes(v) && !v.precedes(w)
+		return isRival && gone.Result.Has(w.ID) && o.Kind != plan.Read && o.Must.Has(w.ID)
 	})
 }
 

@@ -74,3 +74,30 @@ func TestOverwritesMustNotEraseEachOther(t *testing.T) {
 		t.Errorf("got %v, want an empty key", found)
 	}
 }
+
+func TestHiddenOverwriteReturnsOnlyIfItsRivalIsReplaced(t *testing.T) {
+	for name, tt := range map[string]struct {
+		rivalBegin int
+		replaced   IDSet
+		want       int
+	}{
+		"a write has seen only the rival": {2, NewIDSet(1), 0},
+		"a write has seen both":           {2, NewIDSet(0, 1), 1},
+		"a write has seen neither":        {2, NewIDSet(), 1},
+		"the rival came later":            {4, NewIDSet(1), 1},
+	} {
+		overwrite := func(id, begin, end int) *Operation {
+			return &Operation{Op: plan.Op{ID: id, Kind: plan.Write, Condition: plan.Overwrite}, Outcome: OK, Begin: begin, End: end}
+		}
+		read := func(id, shown int) *Operation {
+			op := plan.Op{ID: id, Kind: plan.Read, InSession: true}
+			return &Operation{Op: op, Outcome: OK, Begin: 4 * id, End: 4*id + 1, Result: NewIDSet(shown)}
+		}
+		h := NewHistory(plan.Plan{Mix: &plan.Mix{}}, func() time.Duration { return 0 })
+		write := &Operation{Op: plan.Op{ID: 4, Kind: plan.Write}, Outcome: OK, Begin: 16, End: 17, Must: tt.replaced}
+		h.Ops = []*Operation{overwrite(0, 1, 3), overwrite(1, tt.rivalBegin, 5), read(2, 0), read(3, 1), write, read(5, 0)}
+		if found := h.checkMonotonic(h.Ops[5], h.Ops[0]); len(found) != tt.want {
+			t.Errorf("%s: got %v, want %d violations", name, found, tt.want)
+		}
+	}
+}
