@@ -226,7 +226,7 @@ func (w *world) finishChanges() bool {
 }
 
 // unblockChange submits the requests without which a layout change would wait forever. It resumes a paused
-// change, removes a member that will not return, or cancels a change that is blocked by quarantined records or has no node left.
+// change, removes a member that will not return, or cancels a change that is blocked by quarantined records.
 func (w *world) unblockChange() {
 	view, prospect := w.newestView()
 	f := plan.Fault{Seed: w.plan.Seed}
@@ -235,12 +235,7 @@ func (w *world) unblockChange() {
 	}
 	for _, m := range w.machines {
 		if m.writtenOff && !prospect.IsGone(m.id) && isMember(view.Ahead(prospect), m.id) {
-			o := rebalance.ChangeRequest{Kind: rebalance.KindRemove, Nodes: []string{m.name}, Minority: true}
-			stays := func(o ring.Member) bool { return o.ID != m.id && !prospect.IsGone(o.ID) }
-			if !slices.ContainsFunc(view.Ahead(prospect).Newest().Members(), stays) { // the removal would be refused
-				o.Kind, o.Nodes = rebalance.KindCancel, nil
-			}
-			w.submitChange(o, f, 1)
+			w.submitChange(rebalance.ChangeRequest{Kind: rebalance.KindRemove, Nodes: []string{m.name}, Minority: true}, f, 1)
 			return // submit only one removal at a time
 		}
 	}

@@ -42,12 +42,9 @@ func (p *planner) refuseIfEmpty(members []ring.Member) (refused bool) {
 	if slices.ContainsFunc(members, func(m ring.Member) bool { return m.Weight > 0 }) {
 		return false
 	}
-	switch {
-	case len(members) > 0:
+	if len(members) > 0 {
 		p.refusef("no node would own data: give at least one node a weight of 1 or more")
-	case p.Kind == KindRemove && len(p.remainingMembers(p.View.Roots()[0])) > 0:
-		p.refusef("no node would be left, because the other members are leaving: keep them with starling cluster cancel, then try again")
-	default:
+	} else {
 		p.refusef("no node would be left: add another node first, or stop the processes to shut down the cluster")
 	}
 	return true
@@ -179,9 +176,22 @@ func (p *planner) planRemove() {
 		// not needed.
 		p.withdrawProposal()
 		p.plan.Title = fmt.Sprintf("layout %d is canceled", target.Version())
+	case len(members) == 0:
+		p.keepLeavingMembers()
 	default:
 		p.proposeMembers(members)
 		p.setResizeTitle(before, len(members))
+	}
+}
+
+// keepLeavingMembers proposes a layout with the members that were leaving, because all others are removed.
+func (p *planner) keepLeavingMembers() {
+	staying := slices.DeleteFunc(slices.Clone(p.View.Members()), func(m ring.Member) bool {
+		return p.plan.Prospect.IsGone(m.ID) || m.IsPlaceholder()
+	})
+	p.proposeMembers(staying)
+	if next := p.newProposal(); next != nil {
+		p.plan.Title = fmt.Sprintf("layout %d: the leaving members stay, because no other is left", next.Version())
 	}
 }
 

@@ -196,6 +196,23 @@ func TestChangeRequests(t *testing.T) {
 			[]kv.NodeID{5},
 			2,
 		},
+		{
+			"the only member that would stay is removed",
+			[]ChangeRequest{newRequest(KindLeave, "n1", "n2", "n3"), newRequest(KindRemove, "n4")},
+			"n4", "n1 n2 n3",
+			[]kv.NodeID{4},
+			1,
+		},
+		{
+			"all but a node whose join was canceled are removed",
+			[]ChangeRequest{
+				newRequest(KindJoin, "n5"), newRequest("adopt"), newRequest(KindCancel),
+				{Kind: KindRemove, Nodes: []string{"n1", "n2", "n3", "n4"}, Minority: true},
+			},
+			"n4", "n5",
+			[]kv.NodeID{1, 2, 3, 4},
+			3,
+		},
 		{"replace a live member", []ChangeRequest{newRequest(KindReplace, "n2", "n5")}, "", "n1 n3 n4 n5", nil, 1},
 		{"replace a lost member", []ChangeRequest{newRequest(KindReplace, "n2", "n5")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
 		{"set a weight", []ChangeRequest{{Kind: KindSet, Nodes: []string{"n2"}, Weight: &two}}, "", "n1 n2 n3 n4", nil, 1},
@@ -298,14 +315,6 @@ func TestRefusals(t *testing.T) {
 		{"cancel with a name", newRequest(KindCancel, "n1"), nil, "do not specify a node"},
 		{"unknown kind", newRequest("dance"), nil, `"dance"`},
 		{"all members leave", newRequest(KindLeave, "n1", "n2", "n3"), nil, "no node would be left"},
-		{
-			"the only member that would stay is removed", newRequest(KindRemove, "n3"),
-			func(k *ClusterState) {
-				*k = k.afterRequest(t, newRequest(KindLeave, "n1", "n2"))
-				k.nodeNamed("n3").Status = nil
-			},
-			"keep them with starling cluster cancel",
-		},
 		{
 			"all weights are zero",
 			ChangeRequest{Kind: KindSet, Nodes: []string{"n1", "n2", "n3"}, Weight: &none},
