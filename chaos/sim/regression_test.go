@@ -175,3 +175,20 @@ func TestContendedRegressionSeeds(t *testing.T) {
 		t.Errorf("only %d of %d attempts under faults had to succeed, want at least half", faulty.Required, faulty.Attempts)
 	}
 }
+
+// TestDeviceRegressionSeeds is like [TestRegressionSeeds], for seeds that need all the options that [TestSim] draws.
+func TestDeviceRegressionSeeds(t *testing.T) {
+	trials.SkipUnlessSlow(t)
+	for seed, why := range map[uint64]string{
+		20270105965: "sim: a checkpoint whose sync had failed was found at the next start, and then lost in a power cut",
+		20270107371: "write: a coordinator with a broken disk could not resend its records, and no other replica was asked",
+		20270108038: "sim: a write replaced only the winner of two concurrent overwrites, so the hidden value returned",
+		20270109081: "rebalance: only a leaving node had survived, and neither a removal nor a cancel was accepted",
+	} {
+		for _, p := range drawFromFlags(t, seed) {
+			if r := Execute(t, p); r.Failed() {
+				t.Errorf("seed %d: %s\n%s", seed, why, Explain(t, r))
+			}
+		}
+	}
+}

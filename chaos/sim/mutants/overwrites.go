@@ -202,8 +202,15 @@ func availabilityBugs() []plantedBug {
 			name: "a fallback node's failure ends a write that a replica still coordinates", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestFailedFallbackAwaitsSlowReplica",
 			file: "coordinator/internal/write/routing.go",
-			old:  "if r.mayOutliveFallback(a) {",
-			new:  "if false {",
+			old:  "if r.mayOutliveFallback(a) ||",
+			new:  "if false ||",
+		},
+		{
+			name: "a coordinator's broken disk ends a write that other replicas could store", breaks: staysWritable,
+			pkg: "./chaos/sim", test: "TestDeviceRegressionSeeds",
+			file: "coordinator/internal/write/routing.go",
+			old:  "|| r.hasFailedItself(pl, a) {",
+			new:  "|| false {",
 		},
 		{
 			name: "a fast clock hides that an overwrite was overtaken", breaks: sparesLater,

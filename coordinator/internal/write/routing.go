@@ -353,7 +353,7 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 		r.spaceRefusals++
 	}
 	consequence := r.classifyFailure(a.Err)
-	if r.mayOutliveFallback(a) {
+	if r.mayOutliveFallback(a) || r.hasFailedItself(pl, a) {
 		consequence = message.InDoubt
 	}
 	switch consequence {
@@ -378,6 +378,17 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 func (r *router) mayOutliveFallback(failed attempt) bool {
 	e, ok := errors.AsType[*kv.Error](failed.Err)
 	return ok && e.Code == kv.CodeQuorumUnreached && e.Outcome == kv.Unknown && failed.From.fallbackFor != 0 && r.openAttempts() > 0
+}
+
+// hasFailedItself reports whether an attempt has missed w, and its coordinator could not store the write. Another coordinator may
+// reach w, because a node with a broken disk also cannot resend the records that a replica has refused as outdated.
+func (r *router) hasFailedItself(pl quorum.Plan, failed attempt) bool {
+	e, ok := errors.AsType[*kv.Error](failed.Err)
+	if !ok || e.Code != kv.CodeQuorumUnreached || e.Outcome != kv.Unknown || r.put.WriteID.IsZero() || r.need >= pl.N {
+		return false
+	}
+	name := pl.NodeName(failed.From.node)
+	return slices.ContainsFunc(e.Failed, func(f kv.Failure) bool { return f.Node == name })
 }
 
 // hasWrongClientClock reports whether err refuses a write id that no other replica would accept or remember either.
