@@ -9,7 +9,7 @@ interface FullValue {
   meta?: Record<string, string>;
 }
 
-/** Data to store, optionally with a content type and metadata. Strings are stored as UTF-8. */
+/** Data to store, optionally with a content type and metadata. Strings are stored as UTF-8. Any other object needs `json`. */
 export type Value = string | Uint8Array | FullValue;
 
 /** Returns a value that holds `data` as JSON. */
@@ -81,7 +81,20 @@ export function expandValue(value: Value): FullValue {
   const isData = (data: unknown): data is string | Uint8Array => typeof data === "string" || ArrayBuffer.isView(data);
   if (isData(value)) return { data: value };
   if (!isData(value?.data)) throw badRequest("a value must be a string or a Uint8Array: use json() to store other data");
+  const problem = describeDocument(value);
+  if (problem) throw badRequest(problem);
   return value;
+}
+
+/** Returns an error message if an object is not a value with attributes, but a document that happens to have the field `data`. */
+export function describeDocument(value: FullValue): string | undefined {
+  const names = Object.keys(value).filter((name) => name !== "data");
+  // A copy of a sibling also has that sibling's times.
+  const known = ["contentType", "contentEncoding", "meta", ...(typeof value.data === "string" ? [] : ["modified", "expires"])];
+  const hasNestedMeta = Object.values(value.meta ?? {}).some((text) => typeof text === "object");
+  const lost = names.find((name) => !known.includes(name)) ?? (hasNestedMeta ? "meta" : undefined);
+  if (lost !== undefined) return `the field "${lost}" would be lost: use json() to store the whole object`;
+  if (names.length === 0) return 'only the field "data" would be stored: use json() to store the whole object, or pass the data itself';
 }
 
 /** Returns when the last sibling expires, as the parameter `expires`. */

@@ -22,6 +22,8 @@ export interface Upload {
 
 // An edit remembers this many unacknowledged values. If an older one turns up, it counts as a conflict.
 const maxSent = 8;
+// Nodes refuse a shorter TTL.
+const minTTL = 1000;
 
 /** Adds an edit whose base is all that the user was shown. It takes the place of the pending edits that the user has seen. */
 export function addEdit(row: Row, edit: Edit): Row {
@@ -149,4 +151,14 @@ export function viewRow(row: Row, resolve: Resolver, now: number): { shown: Vers
   const merged = resolve({ base: latest?.base ?? [], mine, theirs, maybeApplied: latest?.upload !== undefined });
   if (merged === undefined) return { shown: sources, sources };
   return { shown: merged ? [merged] : [], sources };
+}
+
+/** Returns how long the last of a row's values has left to live, or undefined if one never expires. */
+export function findRemainingTTL(row: Row, values: Version[], now: number): number | undefined {
+  const remaining = values.map((value) => {
+    const edit = row.edits.find((pending) => pending.value === value);
+    return edit ? (edit.ttl ?? Infinity) : (value.expires ?? Infinity) - now;
+  });
+  const longest = Math.max(...remaining);
+  return Number.isFinite(longest) ? Math.max(minTTL, Math.ceil(longest)) : undefined;
 }

@@ -6,6 +6,8 @@ import type { LocalEntry } from "./values.js";
 
 /** A Provider has changes outside the outbox, which the replica's flush, status and close must include. */
 export interface Provider {
+  /** Returns the beginning of the document's keys. */
+  getPrefix(): string;
   hasUnsaved(): boolean;
   /** Reports whether the server may lack updates that are not in the outbox. */
   needsRepair(): boolean;

@@ -1,11 +1,13 @@
 import { type Duration, parseDuration } from "../encoding.js";
 import type { Sibling, Value } from "../index.js";
 import { checkOptions } from "../options.js";
-import { addEdit, discardProblems, findNextEdit, findProblem, type Resolver, retryEdits, viewRow, withdrawEdits } from "./outbox.js";
+import {
+  addEdit, discardProblems, findNextEdit, findProblem, findRemainingTTL, type Resolver, retryEdits, viewRow, withdrawEdits,
+} from "./outbox.js";
 import { type Provider, providerHost, type ProviderHost } from "./provider.js";
 import type { Remote } from "./remote.js";
 import { findRemoved, releaseValues, retainDiscarded, retainValues } from "./retention.js";
-import { type Edit, type Problem, type Version } from "./row.js";
+import { type Edit, type Problem, type Row, type Version } from "./row.js";
 import type { Connection, Message, Store } from "./store.js";
 import { Synchronizer } from "./synchronizer.js";
 import { Table } from "./table.js";
@@ -32,7 +34,7 @@ export interface Status extends Connection {
   leader: boolean;
 }
 
-/** Replica.flush throws an EditError if edits were not applied. */
+/** Replica.flush and Replica.signOut throw an EditError if edits were not applied. */
 export class EditError extends Error {
   override readonly name = "EditError";
   readonly problems: Status["problems"];
@@ -101,16 +103,22 @@ export class Replica {
   }
 
   get(key: string): LocalEntry {
-    let row = this.#table.get(key);
-    for (const [edit, editedKey] of this.#unsaved) {
-      if (editedKey === key) row = addEdit(row, edit);
-    }
+    const row = this.#getRow(key);
     const view = viewRow(row, this.#createResolver(key), this.#config.remote.now());
     this.#markSeen(key, view.sources);
     const problem = findProblem(row) ?? row.unreadable;
     const entry: SourcedEntry = { key, siblings: view.shown.map(toSibling), pending: row.edits.length > 0, problem };
     entry[sources] = () => view.sources;
     return entry;
+  }
+
+  // Returns the key's row with the edits that are still being saved.
+  #getRow(key: string): Row {
+    let row = this.#table.get(key);
+    for (const [edit, editedKey] of this.#unsaved) {
+      if (editedKey === key) row = addEdit(row, edit);
+    }
+    return row;
   }
 
   /** Returns the entries that have a value and whose keys begin with prefix, sorted by key. */
@@ -134,11 +142,11 @@ export class Replica {
     return this.#saveEdit(prefix + crypto.randomUUID(), toVersion(value), { ttl, unique: true });
   }
 
-  /** Replaces the key's current local values with the result of change. */
+  /** Replaces the key's current local values with the result of change. Without `ttl`, it gets the TTL that they have left. */
   async update(key: string, change: (siblings: Sibling[]) => Value, options: Pick<EditOptions, "ttl"> = {}): Promise<LocalEntry> {
     checkOptions("an edit of a replica", options);
-    const { ttl } = options;
-    const replaces = this.get(key);
+    const replaces: SourcedEntry = this.get(key);
+    const ttl = options.ttl ?? findRemainingTTL(this.#getRow(key), replaces[sources]!(), this.#config.remote.now());
     return this.put(key, change(replaces.siblings), { replaces, ttl });
   }
 
@@ -248,11 +256,30 @@ export class Replica {
     }
   }
 
-  /** Closes the replica in all tabs, and erases it from the device. Edits that have not been uploaded are lost, so call flush first. */
-  async signOut(): Promise<void> {
+  /**
+   * Closes the replica in all tabs, and erases it from the device. If edits have not been uploaded, it throws an EditError with
+   * the code "pending" for each key, and the replica stays open. Call flush first, or set discardEdits to lose them.
+   */
+  async signOut(options: { discardEdits?: boolean } = {}): Promise<void> {
     this.#closing.signal.throwIfAborted();
     if (!this.#config.store.erase) throw new TypeError("the store cannot be erased: give it an erase method");
+    if (options.discardEdits !== true) {
+      await this.#table.reload(); // Another tab's message about its latest edit may still be on its way.
+      this.#closing.signal.throwIfAborted();
+      this.#refusePendingEdits();
+    }
     await this.#forget(true);
+  }
+
+  // Rejected edits count too, because the device has their only copy.
+  #refusePendingEdits(): void {
+    const stored = [...this.#table.unsettled].filter((key) => this.#table.get(key).edits.length > 0);
+    const documents = [...this.#providers].filter((provider) => provider.hasUnsaved() || provider.needsRepair());
+    const keys = new Set([...stored, ...this.#unsaved.values(), ...documents.map((provider) => provider.getPrefix())]);
+    if (keys.size === 0) return;
+    const error = new EditError([...keys].map((key) => ({ key, code: "pending", message: "the server does not have this edit" })));
+    error.message = `signing out would lose the edits of ${keys.size} keys: call flush first, or pass { discardEdits: true }`;
+    throw error;
   }
 
   async #forget(eraseStore: boolean): Promise<void> {

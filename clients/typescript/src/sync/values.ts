@@ -1,6 +1,7 @@
 // Converts between the application's values and stored values. Data is copied, so that the application cannot change a stored row.
 
 import { Sibling, type Value } from "../index.js";
+import { describeDocument } from "../values.js";
 import type { Resolver } from "./outbox.js";
 import { labelName } from "./remote.js";
 import type { Problem, Version } from "./row.js";
@@ -41,6 +42,8 @@ export function toVersion(value: Value): Version {
   if (typeof fields?.data !== "string" && !(fields?.data instanceof Uint8Array)) {
     throw new TypeError("invalid value: use a string, a Uint8Array or json(object), and do not return a promise");
   }
+  const problem = fields === value && describeDocument(fields);
+  if (problem) throw new TypeError(`invalid value: ${problem}`);
   const { data, contentType } = fields;
   const meta = Object.fromEntries(Object.entries(fields.meta ?? {}).map(([name, text]) => [name.toLowerCase(), text]));
   if (labelName in meta) throw new TypeError(`the metadata name "${labelName}" is reserved for offline sync: use another name`);

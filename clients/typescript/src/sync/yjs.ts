@@ -127,6 +127,7 @@ export class StarlingProvider {
   }
 
   readonly #hooks: Provider = {
+    getPrefix: () => this.#prefix,
     hasUnsaved: () => this.#unsaved.length > 0,
     needsRepair: () => this.#repairsDone < this.#repairsRequested && !this.#closing.signal.aborted,
     countRepairs: () => this.#repairsDone,

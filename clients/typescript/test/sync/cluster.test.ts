@@ -99,6 +99,7 @@ describe("offline sync on a cluster", { timeout: 600_000 }, () => {
     await eventually(() => assert.equal(replica.status().error?.code, "token_unavailable"));
     user = "other";
     await assert.rejects(replica.flush(), EditError);
+    await assert.rejects(replica.signOut(), /discardEdits/);
     user = "login";
     await eventually(() => assert.equal(replica.get("k").pending, false));
     await replica.signOut();

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { type Conflict, EditError, openReplica } from "../../src/sync/index.js";
+import { type Conflict, EditError, memoryStore, openReplica } from "../../src/sync/index.js";
 import { openDevice, overwrite, readServer, settle } from "./device.js";
 import { FakeServer, unreachable } from "./fakes.js";
 import { mergeWords, readTexts, run } from "./support.js";
@@ -306,4 +306,41 @@ test("invalid arguments get errors that name the remedy", async () => {
   await assert.rejects(device.put("k", { data: "x", meta: { Edit: "1" } }), /reserved/);
   await assert.rejects(openReplica({ url: "http://localhost", bucket: "notes", fetch: () => assert.fail() }), /fileStore/);
   assert.deepEqual(device.list(), []);
+});
+
+test("a document with a field named data is refused", async () => {
+  const event = { id: 7, data: "text" };
+  await assert.rejects((await openDevice(new FakeServer())).put("k", event), /"id" would be lost/);
+});
+
+test("an update keeps the TTL of a pending edit and of an uploaded value, unless it sets one", async () => {
+  const server = new FakeServer();
+  const device = await openDevice(server);
+  const updateAndReadExpiry = async (options = {}) => {
+    await device.update("k", ([value]) => `${value.text()}+`, options);
+    await device.reconnect();
+    await device.flush();
+    return server.get("k").values.map(({ expires }) => expires);
+  };
+  const start = server.time;
+  device.disconnect();
+  await device.put("k", "v", { ttl: 5000 });
+  assert.deepEqual(await updateAndReadExpiry(), [start + 5000]);
+  server.time += 2000;
+  assert.deepEqual(await updateAndReadExpiry(), [start + 5000]);
+  assert.deepEqual(await updateAndReadExpiry({ ttl: 9000 }), [start + 11_000]);
+  await device.put("k", "v");
+  assert.deepEqual(await updateAndReadExpiry(), [undefined]);
+});
+
+test("signing out is refused while edits are pending, unless they may be discarded", async () => {
+  const fetch = () => Promise.reject(new TypeError("offline"));
+  const replica = await openReplica({ url: "localhost:1", bucket: "b", store: memoryStore(), fetch });
+  await replica.put("saved", "v");
+  const saving = replica.put("saving", "v");
+  await assert.rejects(replica.signOut(), (error) => error instanceof EditError && error.problems.length === 2);
+  await saving;
+  assert.equal(replica.list().length, 2);
+  await replica.signOut({ discardEdits: true });
+  assert.deepEqual([replica.list(), replica.status().error?.code], [[], "signed_out"]);
 });
