@@ -18,7 +18,7 @@ import (
 // Only package main connects the exporter to a node, so this test needs the real binary.
 func TestNodeExportsTraces(t *testing.T) {
 	t.Parallel()
-	for _, keys := range []string{"on", "off"} {
+	for _, keys := range []string{"on", "default"} {
 		t.Run("keys "+keys, func(t *testing.T) { checkTraceExport(t, keys) })
 	}
 }
@@ -38,7 +38,7 @@ func checkTraceExport(t *testing.T, keys string) {
 	cluster.Prefix = func(int) []string {
 		return []string{"env", "-i", "OTEL_EXPORTER_OTLP_ENDPOINT=" + collector.URL, "OTEL_BSP_SCHEDULE_DELAY=20"}
 	}
-	n := cluster.StartFounders("--trace-export-keys=" + keys)[0]
+	n := cluster.StartFounders(map[string][]string{"on": {"--trace-export-keys=on"}}[keys]...)[0]
 
 	const traceID, value = "the caller's ID.", "a-private-value"
 	req, err := http.NewRequest(http.MethodPut, n.URL+"/v1/kv/carts/ann", strings.NewReader(value))

@@ -128,5 +128,5 @@ type loggingFlags struct {
 
 	TraceExportRate int `default:"100" help:"Most traces per second for OpenTelemetry. Those with a traceparent count separately."`
 
-	TraceExportKeys string `enum:"on,off" default:"on" help:"Whether the traces for OpenTelemetry include the names of keys: on or off."`
+	TraceExportKeys string `enum:"on,off" default:"off" help:"Whether the traces for OpenTelemetry include the names of keys: on or off."`
 }
