@@ -244,6 +244,8 @@ type Staging struct {
 	Endpoints []string
 	Transport *http.Transport
 	Token     string
+	// AllowTokenOverHTTP sends Token to the endpoints even over plain HTTP.
+	AllowTokenOverHTTP bool
 	// Admin is the URL of one node's admin port, through which the run reads all replicas. If it is empty,
 	// the replicas are not checked.
 	Admin string

@@ -68,14 +68,15 @@ func (t *tester) newWorkload(ctx context.Context) (_ *workload, err error) {
 	for i := range w.counters {
 		w.counters[i].Name = fmt.Sprintf("counter-%d", i)
 	}
-	transport, token := new(http.Transport), ""
+	transport, cfg := new(http.Transport), client.Config{Attempts: 1}
 	if t.Staging != nil {
-		transport, token = t.Staging.Transport.Clone(), t.Staging.Token
+		transport, cfg.Token, cfg.AllowTokenOverHTTP = t.Staging.Transport.Clone(), t.Staging.Token, t.Staging.AllowTokenOverHTTP
 	}
 	transport.DisableKeepAlives, transport.MaxIdleConnsPerHost = false, maxInFlight
+	cfg.Transport = workloadTransport{transport}
 	for _, h := range t.hosts {
 		h.inFlight = make(chan struct{}, maxInFlight)
-		h.client, err = client.New([]string{h.url}, client.Config{Attempts: 1, Transport: workloadTransport{transport}, Token: token})
+		h.client, err = client.New([]string{h.url}, cfg)
 		if err != nil {
 			return nil, err
 		}

@@ -31,13 +31,12 @@ type Config struct {
 	// Token is the access token to send with requests, as printed by "starling token create".
 	// [Client.SetToken] changes it later.
 	//
-	// Over plain HTTP to another machine, the client withholds the token until the endpoint asks for it. This
-	// supports proxies that accept plain HTTP and reach the cluster over TLS. A node with authentication on
-	// never accepts a token over such a connection itself.
-	//
-	// An attacker who impersonates a plain HTTP endpoint can also ask for the token. To prevent that, set
-	// Roots or use https endpoints.
+	// Over plain HTTP to another machine, requests are sent without the token. To authenticate there, set Roots
+	// or use https endpoints.
 	Token string
+	// AllowTokenOverHTTP sends the token to the hosts of the given endpoints even over plain HTTP, where anyone on the
+	// network can read it. It is meant for a proxy on a trusted network. Other discovered nodes never get it that way.
+	AllowTokenOverHTTP bool
 	// Transport sends the HTTP requests. If it is nil, the client creates its own. It cannot be combined with
 	// Roots.
 	Transport http.RoundTripper
@@ -106,13 +105,16 @@ func New(endpoints []string, c Config) (*Client, error) {
 	if c.Roots != nil && c.Transport != nil {
 		return nil, errors.New("both Roots and Transport are set: configure the roots in the transport instead")
 	}
-	given := make([]*endpoint, len(endpoints))
+	given, token := make([]*endpoint, len(endpoints)), new(bearer.Token)
 	for i, s := range endpoints {
 		base, err := c.parseEndpoint(s)
 		if err != nil {
 			return nil, err
 		}
 		given[i] = &endpoint{base: base}
+		if c.AllowTokenOverHTTP {
+			token.PlainHosts = append(token.PlainHosts, base.Hostname())
+		}
 	}
 	scheme := schemePlain
 	if slices.ContainsFunc(given, func(e *endpoint) bool { return e.base.Scheme == schemeSecure }) {
@@ -123,7 +125,6 @@ func New(endpoints []string, c Config) (*Client, error) {
 		return nil, err
 	}
 	c = c.withDefaults()
-	token := new(bearer.Token)
 	token.Set(c.Token)
 	d := newDialer(c.Roots, token)
 	if c.Transport == nil {

@@ -117,10 +117,10 @@ func (f secretFile) reload(path string) secretFile {
 	if info, err := os.Stat(path); path == "" || err == nil && !info.Mode().IsRegular() {
 		return f
 	}
-	text, err := os.ReadFile(path)
+	text, err := secret.ReadFile(path)
 	listed := f.listed
 	if err == nil {
-		listed, err = secret.Parse(string(text))
+		listed, err = secret.Parse(text)
 	}
 	if err != nil {
 		return secretFile{f.listed, fmt.Sprintf("%s: %v: %s", path, err, staysInUse)}

@@ -33,7 +33,15 @@ func TestSecretsFollowTheFile(t *testing.T) {
 
 	write("no secret")
 	waitFor(t, "the invalid file is reported", func() bool { return strings.Contains(result(), "stay in use") })
+	setMode := func(mode os.FileMode) {
+		if err := os.Chmod(cfg.SecretFile, mode); err != nil {
+			t.Fatal(err)
+		}
+	}
+	setMode(0o644)
 	both := write(next, old)
+	waitFor(t, "the readable file is refused", func() bool { return strings.Contains(result(), "chmod o-rw") })
+	setMode(0o640)
 	waitFor(t, "the next secret is used", func() bool { return n.currentSecrets().Equal(both) && result() == "" })
 	if _, err := n.tokenKeyring().Open(sealed, "b", "k"); err != nil {
 		t.Errorf("a token signed with the old secret is rejected: %v", err)

@@ -71,7 +71,7 @@ AsyncSession = BaseSession[AsyncRunner]
 class _BaseClient(_Store[R], ABC):
     def __init__(
         self, endpoints: str | Sequence[str], *, token: Token = None, attempts: int = 8, discovery: bool | None = None,
-        tls: ssl.SSLContext | None = None, transport: CustomTransport = None, steering: bool = True,
+        tls: ssl.SSLContext | None = None, transport: CustomTransport = None, steering: bool = True, allow_token_over_http: bool = False,
     ) -> None:
         """Create a client. It connects when it sends its first request.
 
@@ -85,9 +85,11 @@ class _BaseClient(_Store[R], ABC):
             transport: Replaces the transport of httpx. It must not retry requests itself. If the client is used across forks or
                 event loops, pass a function that creates a transport.
             steering: Whether to avoid a node that has gone silent, and to repeat its pending requests at another one.
+            allow_token_over_http: Sends the token to the given endpoints even over plain HTTP to another machine, where anyone on
+                the network can read it.
         """
         addresses = [endpoints] if isinstance(endpoints, str) else endpoints
-        pool = Pool(addresses)
+        pool = Pool(addresses, allow_token_over_http)
         if tls and (transport or not all(address.startswith("https://") for address in addresses)):
             raise ValueError("tls would be ignored: begin every endpoint with https://, and pass no transport")
         if discovery is None:

@@ -32,7 +32,7 @@ class _Trouble(IntEnum):
 class Endpoint:
     """The address of one node, with its health. Health only guides the choice of a node, so threads update it without a lock."""
 
-    def __init__(self, address: str, node: str | None = None) -> None:
+    def __init__(self, address: str, node: str | None = None, allow_token_over_http: bool = False) -> None:
         self.url = _parse_endpoint(address)
         self.node = node  # The name of the member that is expected at a discovered address.
         self.failures = 0
@@ -44,9 +44,8 @@ class Endpoint:
         self.passed_probes = 0  # The number since the endpoint last served a request.
         self.next_probe = 0.0
         self.keeps_paths_until = 0.0  # Until this time, paths are trusted to reach the node unchanged.
-        # Over plain HTTP to another machine, the token is withheld until the endpoint asks for it.
         url = httpx.URL(self.url)
-        self.gets_token = url.scheme == "https" or is_loopback(url)
+        self.gets_token = url.scheme == "https" or is_loopback(url) or allow_token_over_http
 
     def is_suspect(self) -> bool:
         return self.suspect_until > time.monotonic()
@@ -83,10 +82,10 @@ class Endpoint:
 class Pool:
     """Chooses the endpoint for each attempt. Discovered nodes are spares, which are used only while all given endpoints fail."""
 
-    def __init__(self, addresses: Sequence[str]) -> None:
+    def __init__(self, addresses: Sequence[str], allow_token_over_http: bool = False) -> None:
         if not addresses:
             raise ValueError("no endpoints given: name at least one node, as host:port")
-        self._given = [Endpoint(address) for address in addresses]
+        self._given = [Endpoint(address, allow_token_over_http=allow_token_over_http) for address in addresses]
         self.is_secure = any(e.url.startswith("https:") for e in self._given)
         self._spares: list[Endpoint] = []
         self._cluster: str | None = None

@@ -426,7 +426,6 @@ class Transport:
         """Send an attempt to the monitor's endpoint, and raise the error in its response."""
         endpoint = monitor.endpoint
         while True:
-            sent_token = endpoint.gets_token
             reply = yield from self._exchange(monitor, call, token, limit)
             error = reply.find_error()
             if error and error.code == "not_ready":
@@ -440,14 +439,18 @@ class Transport:
                 if error.code in ("overloaded", "not_ready"):  # Other errors may concern only this key or token.
                     endpoint.busy_until = call.retry_at[endpoint]
 
-            # Each of these remedies applies once, and does not count as an attempt.
-            if reply.status == 401 and token and not sent_token and endpoint.node is None:
-                endpoint.gets_token = True
-            elif reply.status == 401 and not call.has_renewed_token and self._tokens.discard(token):
-                call.has_renewed_token = True
-                token = yield from self._tokens.get()
-            else:
+            if reply.status == 401 and token and not endpoint.gets_token:
+                error.code = "no_access"
+                error.message = (
+                    f"the token was not sent, because plain HTTP to {endpoint.url} would expose it: "
+                    "use HTTPS, or accept the risk with allow_token_over_http=True"
+                )
                 raise error
+            if reply.status != 401 or call.has_renewed_token or not self._tokens.discard(token):
+                raise error
+            # A token is renewed once, which does not count as an attempt.
+            call.has_renewed_token = True
+            token = yield from self._tokens.get()
             call.sent -= 1
 
     def _calibrate_clock(self, endpoint: Endpoint, call: Call) -> Steps[None]:

@@ -89,11 +89,13 @@ class ClientTest(unittest.TestCase):
         bucket = self.connect(httpx.ReadError(""), failure(401, "no_access"), token=["a"].pop)
         self.assert_fails(lambda: bucket.counter("k").add(1), "token_unavailable", "unknown")
 
-    def test_plain_http_to_another_machine_carries_the_token_only_on_demand(self) -> None:
-        bucket = self.connect(found(), failure(401, "no_access"), found(), endpoint="http://db.invalid/proxy/", token="t")
+    def test_plain_http_to_another_machine_carries_the_token_only_if_allowed(self) -> None:
+        self.connect(found(), endpoint="http://db.invalid/", token="t", allow_token_over_http=True).get("k")
+        self.assert_headers("authorization", "Bearer t")
+        bucket = self.connect(found(), Response(401), endpoint="http://db.invalid/proxy/", token="t")
         bucket.get("...")
-        bucket.get("k")
-        self.assert_headers("authorization", None, None, "Bearer t")
+        self.assertRaisesRegex(StarlingError, "no_access.*use HTTPS.*allow_token_over_http", bucket.get, "k")
+        self.assert_headers("authorization", None, None)
         self.assertEqual(self.sent[0].url.raw_path, b"/proxy/v1/kv/b/%2E%2E%2E")
 
     def test_discovered_address_must_lead_to_the_expected_node(self) -> None:

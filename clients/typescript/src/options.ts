@@ -4,6 +4,8 @@ import { badRequest, type StarlingError } from "./errors.js";
 export interface ClientOptions {
   /** An access token, or a function that returns one. The function is called again when its token is rejected. */
   token?: string | (() => string | Promise<string>);
+  /** Sends the token to the given endpoints even over plain HTTP to another machine, where anyone on the network can read it. */
+  allowTokenOverHttp?: boolean;
   /** Replaces the global fetch. It must not retry requests itself. */
   fetch?: (url: string, init: RequestInit) => Promise<Response>;
   /**
@@ -119,7 +121,7 @@ const REQUEST = "op bucket key value ttl context overwrite blind ifMatch ifNoneM
  * the call can ignore without harm, such as `w` on a read or `ttl` on a delete.
  */
 const ACCEPTED = {
-  "a client": "endpoints url token fetch attempts discovery steering onRetry now",
+  "a client": "endpoints url token allowTokenOverHttp fetch attempts discovery steering onRetry now",
   "a read": `${READ} context monotonic exact`,
   "a read of a counter, collection or expiry": READ,
   "a listing of keys": `${READ} prefix start end after reverse`,
@@ -137,7 +139,7 @@ const ACCEPTED = {
   "a request in an atomic batch": REQUEST,
   "a request for buckets or tokens": `${EVERY_CALL} monotonic exact`,
   "a deletion of properties": `${EVERY_CALL} monotonic exact keepKeys`,
-  "a replica": "url bucket prefix merge store onError token fetch now steering",
+  "a replica": "url bucket prefix merge store onError token allowTokenOverHttp fetch now steering",
   "an edit of a replica": "ttl replaces",
 };
 

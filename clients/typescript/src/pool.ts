@@ -22,13 +22,13 @@ export class Endpoint {
   probeDue = 0;
   /** Until this time, paths are trusted to reach the node unchanged. */
   keepsPathsUntil = 0;
-  /** Over plain HTTP to another machine, the token is withheld until the endpoint asks for it. */
-  getsToken: boolean;
+  /** Over plain HTTP to another machine, the token is withheld unless the user has allowed that. */
+  readonly getsToken: boolean;
 
   /** `node` is the name of the member that is expected at a discovered address. */
-  constructor(readonly url: string, readonly node?: string) {
+  constructor(readonly url: string, readonly node?: string, allowTokenOverHttp = false) {
     const { protocol, hostname } = new URL(url);
-    this.getsToken = protocol === "https:" || /^(127(\.\d+){3}|\[::1\]|(.*\.)?localhost)$/.test(hostname);
+    this.getsToken = allowTokenOverHttp || protocol === "https:" || /^(127(\.\d+){3}|\[::1\]|(.*\.)?localhost)$/.test(hostname);
   }
 
   get isSuspect(): boolean {
@@ -89,9 +89,9 @@ export class Pool {
   #cluster?: string;
   #rosterDue = 0;
 
-  constructor(addresses: readonly string[]) {
+  constructor(addresses: readonly string[], allowTokenOverHttp = false) {
     if (addresses.length === 0) throw badRequest("no endpoints given: name at least one node, as host:port");
-    this.#given = addresses.map((address) => new Endpoint(parseEndpoint(address)));
+    this.#given = addresses.map((address) => new Endpoint(parseEndpoint(address), undefined, allowTokenOverHttp));
     this.isSecure = this.#given.some((e) => e.url.startsWith("https:"));
   }
 

@@ -239,7 +239,7 @@ export class HttpTransport implements Transport {
     this.onRetry = options.onRetry ?? (() => {});
     // Browsers refuse to run fetch as a method of another object.
     this.#fetch = (url, init) => (options.fetch ?? fetch)(url, init);
-    this.#pool = new Pool(endpoints);
+    this.#pool = new Pool(endpoints, options.allowTokenOverHttp === true);
     this.#steering = new Steering(this.#pool, {
       isEnabled: options.steering ?? true,
       maxAttempts: this.attempts,
@@ -330,11 +330,10 @@ export class HttpTransport implements Transport {
     return call.retries?.track(attempt) ?? attempt;
   }
 
-  /** Sends an attempt, and repeats it if the endpoint asks for the token or for a new one. It throws if the response is an error. */
+  /** Sends an attempt, and repeats it if the endpoint asks for a new token. It throws if the response is an error. */
   async #sendAuthorized(endpoint: Endpoint, call: Call, exchange: Exchange): Promise<Reply> {
     let { token = "" } = exchange;
     for (;;) {
-      const sentToken = endpoint.getsToken;
       const reply = await this.#exchange(endpoint, call, { ...exchange, token });
       const error = findError(reply);
       if (error?.code === "not_ready") endpoint.markFailed();
@@ -348,10 +347,13 @@ export class HttpTransport implements Transport {
       // Other errors concern one key or one token, so other requests need not wait.
       if (error.code === "overloaded" || error.code === "not_ready") endpoint.busyUntil = notBefore;
 
-      // Each of these remedies applies once, and does not count as an attempt.
-      if (reply.status === 401 && token && !sentToken && endpoint.node === undefined) {
-        endpoint.getsToken = true;
-      } else if (reply.status === 401 && token !== call.renewedToken && this.#tokens.discard(token)) {
+      if (reply.status === 401 && token && !endpoint.getsToken) {
+        const message = `the token was not sent, because plain HTTP to ${endpoint.url} would expose it: ` +
+          "use HTTPS, or accept the risk with allowTokenOverHttp: true";
+        throw new StarlingError("no_access", message, { status: 401, outcome: error.outcome });
+      }
+      // A token is renewed once, which does not count as an attempt.
+      if (reply.status === 401 && token !== call.renewedToken && this.#tokens.discard(token)) {
         token = call.renewedToken = await this.#tokens.get(exchange.signal);
       } else {
         // The token may be another user's, or text that a proxy refuses in a header.

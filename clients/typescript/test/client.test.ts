@@ -5,7 +5,7 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { test } from "node:test";
 import { brotliCompressSync, gzipSync } from "node:zlib";
-import { Client, type ClientOptions, type StarlingError } from "../src/index.js";
+import { Client, type ClientOptions, type StarlingError, type Value } from "../src/index.js";
 import { detectSizeLimit } from "../src/proxies.js";
 
 type Sent = { url: URL; headers: Headers; body: string; signal: AbortSignal };
@@ -22,7 +22,7 @@ function connect(respond: (request: Sent) => Response | Promise<Response>, optio
 }
 
 const failure = (status: number, code: string, headers = {}) => Response.json({ code, message: code }, { status, headers });
-const found = (body: BodyInit = "v") => new Response(body, { headers: { "x-starling-context": "c" } });
+const found = (body: BodyInit = "v", headers = {}) => new Response(body, { headers: { "x-starling-context": "c", ...headers } });
 const written = () => new Response(null, { status: 204 });
 const hang = ({ signal }: Sent) => new Promise<Response>((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
 const message = (id: string, event: object) => `id: ${id}\ndata: ${JSON.stringify(event)}\n\n`;
@@ -74,13 +74,31 @@ test("a failing token function sends nothing", async () => {
   await assert.rejects(bucket.counter("k").add(1), { code: "token_unavailable", outcome: "not_applied", retryable: true, attempts: 2 });
 });
 
-test("plain HTTP to another machine carries the token only on demand", async () => {
-  const replies = [found(), failure(401, "no_access"), found()];
+test("plain HTTP to another machine carries the token only if that is allowed", async () => {
+  const allowed = connect(() => found(), { token: "t", allowTokenOverHttp: true }, "http://db.invalid/");
+  await allowed.bucket.get("k");
+  assert.equal(allowed.sent[0].headers.get("authorization"), "Bearer t");
+  const replies = [found(), new Response(null, { status: 401 })];
   const { bucket, sent } = connect(() => replies.shift()!, { token: "t" }, "http://db.invalid/proxy/");
   await bucket.get("k");
-  await bucket.get("k");
-  assert.deepEqual(sent.map((r) => r.headers.get("authorization")), [null, null, "Bearer t"]);
+  await assert.rejects(bucket.get("k"), { code: "no_access", message: /use HTTPS.*allowTokenOverHttp/ });
+  assert.deepEqual(sent.map((r) => r.headers.get("authorization")), [null, null]);
   assert.equal(sent[0].url.pathname, "/proxy/v1/kv/b/k");
+});
+
+test("a document with a field named data is refused, and a value with attributes is not", async () => {
+  const { client, bucket, sent } = connect(({ body }) => (body ? written() : found("v", { etag: `"e"` })));
+  for (const value of [{ id: 7, data: "x" }, { data: "x" }, { data: "x", expires: "soon" }, { data: "x", meta: { page: {} } }] as Value[]) {
+    const refusal = { code: "bad_request", message: /use json\(\)/ };
+    await assert.rejects(bucket.put("k", value, { blind: true }), refusal);
+    await assert.rejects(bucket.update("k", () => value), refusal);
+    await assert.rejects(client.batch([{ op: "put", bucket: "b", key: "k", value }]), refusal);
+  }
+  const sibling = await bucket.getOne("k");
+  for (const value of [sibling, { ...sibling, meta: { a: "b" } }, { data: "v", contentType: "text/plain" }]) {
+    await bucket.put("k", value, { blind: true });
+  }
+  assert.deepEqual(sent.map(({ body }) => body).filter(Boolean), ["v", "v", "v"]);
 });
 
 test("a discovered address is used only if it leads to the expected node", async () => {

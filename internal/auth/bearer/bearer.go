@@ -1,16 +1,19 @@
-// Package bearer adds an access token to HTTP requests, and avoids sending it where an eavesdropper could
-// read it.
+// Package bearer adds an access token to HTTP requests, and never sends it where an eavesdropper could read it, unless the user has
+// allowed that.
 package bearer
 
 import (
-	"context"
+	"bytes"
+	"encoding/json"
 	"io"
+	"net"
 	"net/http"
 	"net/netip"
 	"net/url"
+	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
+	"time"
 )
 
 // The HTTP header that carries a token, and the prefix of its value.
@@ -19,19 +22,16 @@ const (
 	scheme     = "Bearer "
 )
 
-// Token adds an access token to requests.
-//
-// Plain HTTP could leak the token. So Token first contacts a remote plain-HTTP host without the token, and
-// sends the token only after the host has asked for it with status 401.
-//
-// A Starling node never asks for a token over remote plain HTTP: it either needs no token, or accepts none on
-// such a connection. A 401 therefore means that the request went through a proxy, such as one on the node's
-// machine. In that case Token relies on the proxy to protect the token.
+// Token adds an access token to requests. A request over plain HTTP to another machine is sent without the token, which is enough for
+// a cluster that needs none.
 //
 // The zero Token and a nil *Token send no token. A Token is safe for concurrent use.
 type Token struct {
-	value      atomic.Pointer[string] // value of the Authorization header
-	challenged sync.Map               // set of URL hosts that have replied with 401
+	// PlainHosts names the hosts, without ports, that get the token even over plain HTTP. It must not change after the first request.
+	PlainHosts []string
+
+	value atomic.Pointer[string] // value of the Authorization header
+	own   atomic.Pointer[ownAddresses]
 }
 
 // Set sets the token for later requests. An empty token clears it.
@@ -51,15 +51,13 @@ func (t *Token) AddHeader(h http.Header) {
 	}
 }
 
-// Do sends r by calling send, and adds the token. To avoid leaking the token, Do first tries a remote
-// plain-HTTP host without it, provided that r can be sent twice. If the host replies with 401, Do sends r
-// again with the token.
+// Do sends r by calling send, and adds the token if [Token.MaySendTo] allows it. If the server asks for a token that was withheld, the
+// body of its 401 response is replaced with an error that names the remedies.
 func (t *Token) Do(send func(*http.Request) (*http.Response, error), r *http.Request) (*http.Response, error) {
-	if t == nil {
+	if t == nil || t.value.Load() == nil {
 		return send(r)
 	}
-	_, challenged := t.challenged.Load(r.URL.Host)
-	if t.value.Load() == nil || challenged || isSafeForToken(r.URL) || r.Body != nil && r.Body != http.NoBody && r.GetBody == nil {
+	if t.MaySendTo(r.URL) {
 		t.AddHeader(r.Header)
 		return send(r)
 	}
@@ -67,35 +65,52 @@ func (t *Token) Do(send func(*http.Request) (*http.Response, error), r *http.Req
 	if err != nil || resp.StatusCode != http.StatusUnauthorized {
 		return resp, err
 	}
-	_, _ = io.Copy(io.Discard, io.LimitReader(resp.Body, 64<<10)) // drain the body, so that the connection can be reused
 	_ = resp.Body.Close()
-	if r.GetBody != nil {
-		if r.Body, err = r.GetBody(); err != nil {
-			return nil, err
-		}
-	}
-	t.challenged.Store(r.URL.Host, struct{}{})
-	if notify, ok := r.Context().Value(exposedKey{}).(func(host string)); ok {
-		notify(r.URL.Host)
-	}
-	t.AddHeader(r.Header)
-	return send(r)
+	body, err := json.Marshal(map[string]string{
+		"code": "no_access",
+		"message": "the token was not sent, because plain HTTP to " + r.URL.Host + " would expose it: use HTTPS, " +
+			"or accept the risk with --allow-token-over-http (in Go, Config.AllowTokenOverHTTP)",
+	})
+	resp.Header = http.Header{"Content-Type": {"application/json"}}
+	resp.Body, resp.ContentLength = io.NopCloser(bytes.NewReader(body)), int64(len(body))
+	return resp, err
 }
 
-type exposedKey struct{}
-
-// OnExposure returns a context that reports unencrypted use of the token. The first time that a request with
-// this context sends the token to a host unencrypted, notify is called with that host.
-func OnExposure(ctx context.Context, notify func(host string)) context.Context {
-	return context.WithValue(ctx, exposedKey{}, notify)
-}
-
-// isSafeForToken reports whether requests to u use TLS or stay on this machine.
-func isSafeForToken(u *url.URL) bool {
-	host := strings.ToLower(u.Hostname())
-	if u.Scheme == "https" || host == "localhost" || strings.HasSuffix(host, ".localhost") {
+// MaySendTo reports whether requests to u use TLS, stay on this machine, or go to one of the PlainHosts.
+func (t *Token) MaySendTo(u *url.URL) bool {
+	if u.Scheme == "https" {
 		return true
 	}
-	ip, err := netip.ParseAddr(host)
-	return err == nil && ip.Unmap().IsLoopback()
+	host := strings.ToLower(u.Hostname())
+	ip, _ := netip.ParseAddr(host) // invalid for a name
+	switch ip = ip.Unmap(); {
+	case host == "localhost", ip.IsLoopback(), slices.ContainsFunc(t.PlainHosts, func(h string) bool { return strings.EqualFold(h, host) }):
+		return true
+	case strings.HasSuffix(host, ".localhost"), ip.IsValid() && t.isOwnAddress(ip):
+		proxy, err := http.ProxyFromEnvironment(&http.Request{URL: u}) // HTTP_PROXY applies to these hosts
+		return proxy == nil && err == nil
+	}
+	return false
+}
+
+// ownAddressesLifetime is short, because an address can move to another machine.
+const ownAddressesLifetime = time.Second
+
+// ownAddresses caches the addresses of this machine's interfaces.
+type ownAddresses struct {
+	all    []net.Addr
+	listed time.Time
+}
+
+func (t *Token) isOwnAddress(ip netip.Addr) bool {
+	own := t.own.Load()
+	if own == nil || time.Since(own.listed) > ownAddressesLifetime {
+		own = &ownAddresses{listed: time.Now()}
+		own.all, _ = net.InterfaceAddrs() // after a failure, every address counts as another machine's
+		t.own.Store(own)
+	}
+	return slices.ContainsFunc(own.all, func(a net.Addr) bool {
+		prefix, ok := a.(*net.IPNet)
+		return ok && prefix.IP.Equal(ip.AsSlice())
+	})
 }

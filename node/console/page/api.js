@@ -8,7 +8,7 @@ const tokenKey = 'starling-token';
 // The link that "starling console" prints carries the token in the URL fragment, which browsers never send to a server.
 const linkToken = new URLSearchParams(location.hash.slice(1)).get('token');
 if (linkToken) {
-  sessionStorage.setItem(tokenKey, linkToken);
+  if (window.isSecureContext) sessionStorage.setItem(tokenKey, linkToken);
   history.replaceState(null, '', '/#/');
 }
 

@@ -15,7 +15,7 @@ export { EditError, type EditOptions, type Replica, type Status } from "./replic
 export type { Problem } from "./row.js";
 export type { Conflict, LocalEntry, Merge } from "./values.js";
 
-export interface ReplicaOptions extends Pick<ClientOptions, "token" | "fetch" | "now" | "steering"> {
+export interface ReplicaOptions extends Pick<ClientOptions, "token" | "allowTokenOverHttp" | "fetch" | "now" | "steering"> {
   /** The URLs of the nodes, or of a reverse proxy. */
   url: string | string[];
   /** The bucket, which must keep siblings, as buckets do by default. */
@@ -36,6 +36,7 @@ export async function openReplica(options: ReplicaOptions): Promise<Replica> {
   if (globalThis.isSecureContext === false) throw new Error("offline sync needs a secure page: serve it over HTTPS or from localhost");
   if (!bucket) throw new TypeError("missing bucket: set the option bucket");
   // The client makes few attempts, because events wait for each request. The synchronizer retries without a limit.
-  const remote = createRemote(new Client(url, { token, fetch, now, steering, attempts: 2 }), bucket, prefix);
+  const client = new Client(url, { token, allowTokenOverHttp: options.allowTokenOverHttp, fetch, now, steering, attempts: 2 });
+  const remote = createRemote(client, bucket, prefix);
   return Replica.open({ store: await store(`${bucket}/${prefix}`), remote, timer: startTimer, merge, onError });
 }

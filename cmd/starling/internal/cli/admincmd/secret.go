@@ -33,7 +33,7 @@ have it. Remove the old secret from the files when this command says so.
 Secrets are shown as fingerprints, which do not reveal them.
 
 Examples:
-  openssl rand -hex 32 | cat - secret > next && cat next > secret
+  (umask 077; openssl rand -hex 32 | cat - secret > next) && cat next > secret && rm next
   starling secret status`
 }
 

@@ -10,10 +10,8 @@ import (
 	"net"
 	"net/http"
 	"net/url"
-	"os"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/alecthomas/kong"
 
@@ -68,6 +66,14 @@ func NewCaller(token string) Caller {
 	return c
 }
 
+// MaySendToken reports whether all the endpoints may get the access token. See [bearer.Token.MaySendTo].
+func (c Caller) MaySendToken(endpoints ...string) bool {
+	return !slices.ContainsFunc(endpoints, func(endpoint string) bool {
+		u, err := url.Parse(endpoint)
+		return err != nil || !c.Bearer.MaySendTo(u)
+	})
+}
+
 // URLFor returns the base URL of the node at address, with the scheme of the Caller in ctx.
 func URLFor(ctx context.Context, address string) string { return CallerFrom(ctx).Scheme + address }
 
@@ -99,13 +105,7 @@ func (r ClusterFlags) attachCaller(ctx context.Context, env *Env) (context.Conte
 	}
 	caller.files = files
 	files.current = caller
-	var warned sync.Once
-	return bearer.OnExposure(WithCaller(ctx, caller), func(host string) {
-		warned.Do(func() {
-			Printf(env.Stderr, "starling: warning: sending the access token to %s over unencrypted HTTP: "+
-				"to use HTTPS, give --ca the certificate that starling ca prints\n", host)
-		})
-	}), nil
+	return WithCaller(ctx, caller), nil
 }
 
 // loadCaller reads the credentials. The Caller uses TLS if the command has a CA file, the cluster secret or an https endpoint.
@@ -116,6 +116,9 @@ func (r ClusterFlags) loadCaller(env *Env) (Caller, error) {
 	}
 	caller := NewCaller(token)
 	caller.hasSecret = known != nil
+	if r.AllowTokenOverHTTP {
+		caller.Bearer.PlainHosts = r.hostNames()
+	}
 	if r.CA == "" && known == nil && !slices.ContainsFunc(r.Endpoint, IsHTTPS) {
 		return caller, nil
 	}
@@ -229,7 +232,17 @@ func (c Caller) switchToTLS(cfg *tls.Config, hosts []string) Caller {
 			return dialTLS(ctx, cfg, network, address, hosts)
 		},
 	}}
+	c.HTTPClient.CheckRedirect = checkRedirect
 	return c
+}
+
+// checkRedirect follows only redirects to HTTPS, because net/http would repeat the token over plain HTTP to the same host.
+func checkRedirect(next *http.Request, via []*http.Request) error {
+	const maxRedirects = 10
+	if next.URL.Scheme != "https" || len(via) >= maxRedirects {
+		return http.ErrUseLastResponse
+	}
+	return nil
 }
 
 // dialTLS opens a TLS connection to address. If the node's certificate does not cover the host in address,
@@ -266,11 +279,11 @@ func ReadSecrets(path, variable string) (secret.Set, error) {
 		if variable != "" {
 			return nil, Usagef("--secret-file and %s are both given: keep one", SecretVariable)
 		}
-		b, err := os.ReadFile(path)
+		content, err := secret.ReadFile(path)
 		if err != nil {
 			return nil, Usagef("--secret-file: %w", err)
 		}
-		source, text = path, string(b)
+		source, text = path, content
 	}
 	s, err := secret.Parse(text)
 	if err != nil {

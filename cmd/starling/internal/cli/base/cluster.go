@@ -32,6 +32,9 @@ type ClusterFlags struct {
 	TokenFile string `group:"connection" type:"path" placeholder:"FILE" help:"File with an access token. Or set STARLING_TOKEN to the token."`
 
 	//nolint:lll // a tag cannot be wrapped
+	AllowTokenOverHTTP bool `group:"connection" name:"allow-token-over-http" env:"STARLING_ALLOW_TOKEN_OVER_HTTP" help:"Send the token to the endpoints even without HTTPS."`
+
+	//nolint:lll // a tag cannot be wrapped
 	SecretFile string `group:"connection" type:"path" placeholder:"FILE" help:"Act as admin over HTTPS, using the cluster secret in this file. Or set STARLING_SECRET_FILE."`
 
 	//nolint:lll // a tag cannot be wrapped
@@ -162,7 +165,10 @@ func (r ClusterFlags) NewClient(ctx context.Context, retried func(error)) (*clie
 		return nil, err
 	}
 	caller := CallerFrom(ctx)
-	cl, err := client.New(endpoints, client.Config{Attempts: r.Attempts, OnRetry: retried, Roots: caller.RootCAs, Token: caller.Token})
+	cl, err := client.New(endpoints, client.Config{
+		Attempts: r.Attempts, OnRetry: retried, Roots: caller.RootCAs,
+		Token: caller.Token, AllowTokenOverHTTP: r.AllowTokenOverHTTP && len(r.Endpoint) > 0,
+	})
 	if err != nil {
 		return nil, Usagef("%w", err)
 	}

@@ -62,7 +62,7 @@ func (f *credentialFiles) refreshCaller() Caller {
 		return f.current
 	}
 	if next, err := f.load(); err == nil && next.Scheme == f.current.Scheme && next.hasSecret == f.current.hasSecret {
-		next.files, next.Bearer = f, f.current.Bearer // the Bearer remembers the hosts that have asked for the token
+		next.files, next.Bearer = f, f.current.Bearer // earlier copies of the Caller share the Bearer
 		next.Bearer.Set(next.Token)
 		f.current, f.versions = next, versions
 	}

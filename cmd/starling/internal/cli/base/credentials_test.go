@@ -1,11 +1,14 @@
 package base
 
 import (
+	"crypto/tls"
+	"crypto/x509"
 	"io"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 )
@@ -38,5 +41,33 @@ func TestTokenFileIsReread(t *testing.T) {
 		if refusal := FindRefusal(ctx, began); (err != nil) != (token == "first") || (refusal != nil) != (err != nil) {
 			t.Errorf("with %q in the file: %v; the refusal is %v", token, err, refusal)
 		}
+	}
+}
+
+func TestTokenOverPlainHTTPGoesOnlyToAllowedEndpoints(t *testing.T) {
+	for _, isAllowed := range []bool{false, true} {
+		flags := ClusterFlags{Endpoint: []NodeURL{"http://proxy.invalid:8701"}, AllowTokenOverHTTP: isAllowed}
+		ctx, err := flags.attachCaller(t.Context(), &Env{Getenv: func(string) string { return "" }})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if c := CallerFrom(ctx); c.MaySendToken("http://proxy.invalid:8801") != isAllowed || c.MaySendToken("http://node.invalid:8701") {
+			t.Errorf("with --allow-token-over-http=%v, the token goes to %q", isAllowed, c.Bearer.PlainHosts)
+		}
+	}
+}
+
+func TestRedirectToPlainHTTPIsNotFollowed(t *testing.T) {
+	plain := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		t.Errorf("plain HTTP carried a request with the token %q", r.Header.Get("Authorization"))
+	}))
+	defer plain.Close()
+	secure := httptest.NewTLSServer(http.RedirectHandler(plain.URL, http.StatusFound))
+	defer secure.Close()
+	roots := x509.NewCertPool()
+	roots.AddCert(secure.Certificate())
+	err := GetJSON(NewCaller("st_1").WithTLS(t.Context(), &tls.Config{RootCAs: roots}, nil), secure.URL, &struct{}{})
+	if err == nil || !strings.Contains(err.Error(), "302") {
+		t.Errorf("got %v, want the redirect as an error", err)
 	}
 }

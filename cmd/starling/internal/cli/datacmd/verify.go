@@ -89,8 +89,10 @@ func (c *VerifyCmd) Run(ctx context.Context, env *base.Env) error {
 
 // verifyThrough reads all files through node n and compares them with the directory.
 func (c *VerifyCmd) verifyThrough(ctx context.Context, env *base.Env, t *fileTree, n schema.Node) (verifyResult, error) {
-	cl, err := client.New([]string{base.URLFor(ctx, n.ClientAddr)}, client.Config{
-		Attempts: c.Attempts, Discovery: client.DiscoveryOff, Roots: base.CallerFrom(ctx).RootCAs, Token: base.CallerFrom(ctx).Token,
+	caller, endpoint := base.CallerFrom(ctx), base.URLFor(ctx, n.ClientAddr)
+	cl, err := client.New([]string{endpoint}, client.Config{
+		Attempts: c.Attempts, Discovery: client.DiscoveryOff, Roots: caller.RootCAs,
+		Token: caller.Token, AllowTokenOverHTTP: c.AllowTokenOverHTTP && caller.MaySendToken(endpoint),
 	})
 	if err != nil {
 		return verifyResult{}, err

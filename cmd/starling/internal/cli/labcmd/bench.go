@@ -310,9 +310,12 @@ func (c *benchRunCmd) deleteWritten(ctx context.Context, env *base.Env, written 
 const minCleanupConcurrency = 32
 
 func (c *benchRunCmd) newHTTPTarget(ctx context.Context, endpoints []string, env *base.Env) *bench.HTTP {
+	caller := base.CallerFrom(ctx)
 	link := &bench.HTTP{
-		Endpoints: endpoints, Roots: base.CallerFrom(ctx).RootCAs, Token: base.CallerFrom(ctx).Token, Bucket: c.Bucket, Timeout: lab.Timeout,
-		Query: url.Values{}, WriteQuery: url.Values{},
+		Endpoints: endpoints, Roots: caller.RootCAs, Bucket: c.Bucket, Timeout: lab.Timeout, Query: url.Values{}, WriteQuery: url.Values{},
+	}
+	if c.Own > 0 || caller.MaySendToken(endpoints...) {
+		link.Token = caller.Token
 	}
 	if c.N != 0 {
 		link.Query.Set("n", strconv.Itoa(c.N))

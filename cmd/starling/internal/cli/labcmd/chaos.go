@@ -32,6 +32,8 @@ type ChaosCmd struct {
 	CA         string       `group:"staging" name:"ca" type:"path" placeholder:"FILE" help:"Use HTTPS, and trust this CA certificate."`
 	TokenFile  string       `group:"staging" type:"path" placeholder:"FILE" help:"Send the access token in this file."`
 	SecretFile string       `group:"staging" type:"path" placeholder:"FILE" help:"Act as admin over HTTPS, using the cluster secret."`
+
+	AllowTokenOverHTTP bool `group:"staging" name:"allow-token-over-http" help:"Send the token to the nodes even without HTTPS."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -63,8 +65,9 @@ Examples:
 // AfterApply checks the flags for a staging cluster, and sets up TLS and the access token for it.
 func (c *ChaosCmd) AfterApply(ctx context.Context, k *kong.Context, env *base.Env, readNode base.ReadNodeFunc) error {
 	switch {
-	case len(c.Cluster) == 0 && (c.Homes || c.Script+string(c.Admin)+c.CA+c.TokenFile+c.SecretFile != ""):
-		return base.Usagef("--script, --admin, --homes, --ca, --token-file and --secret-file are for a running cluster: name it with --cluster")
+	case len(c.Cluster) == 0 && (c.Homes || c.AllowTokenOverHTTP || c.Script+string(c.Admin)+c.CA+c.TokenFile+c.SecretFile != ""):
+		return base.Usagef("--script, --admin, --homes, --ca, --token-file, --allow-token-over-http and --secret-file " +
+			"are for a running cluster: name it with --cluster")
 	case len(c.Cluster) == 0:
 		return nil
 	case (c.Script == "") != (len(c.Faults) == 0):
@@ -72,7 +75,9 @@ func (c *ChaosCmd) AfterApply(ctx context.Context, k *kong.Context, env *base.En
 	case c.Script == "" && c.Count > 0:
 		return base.Usagef("--count counts faults, which need --script: use --duration")
 	}
-	flags := base.ClusterFlags{Endpoint: c.Cluster, CA: c.CA, TokenFile: c.TokenFile, SecretFile: c.SecretFile}
+	flags := base.ClusterFlags{
+		Endpoint: c.Cluster, CA: c.CA, TokenFile: c.TokenFile, SecretFile: c.SecretFile, AllowTokenOverHTTP: c.AllowTokenOverHTTP,
+	}
 	return flags.AfterApply(ctx, k, env, readNode)
 }
 
@@ -150,7 +155,7 @@ func (c *ChaosCmd) stagingConfig(caller base.Caller) *chaos.Staging {
 	transport, _ := caller.HTTPClient.Transport.(*http.Transport) // every Caller's client has this type of transport
 	s := &chaos.Staging{
 		Endpoints: base.ClusterFlags{Endpoint: c.Cluster}.EndpointURLs(), Transport: transport, Token: caller.Token,
-		Admin: string(c.Admin), Script: c.Script, Homes: c.Homes,
+		Admin: string(c.Admin), Script: c.Script, Homes: c.Homes, AllowTokenOverHTTP: c.AllowTokenOverHTTP,
 	}
 	if caller.Scheme == base.SchemeHTTPS && c.Admin != "" {
 		s.Admin = string(base.ToHTTPS(c.Admin))

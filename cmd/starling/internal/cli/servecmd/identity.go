@@ -133,20 +133,11 @@ func createSecret(dir, name, path string) error {
 }
 
 // loadSecret returns the cluster secrets from the file at path, or from variable, which is the value of an
-// environment variable. It warns if the file is world-readable.
-func loadSecret(path, variable string, log *zap.Logger) (secret.Set, error) {
+// environment variable.
+func loadSecret(path, variable string) (secret.Set, error) {
 	if path == "" && variable == "" {
 		return nil, base.Usagef("the node needs the cluster secret: give its file with --secret-file; " +
 			"for a new cluster, create one with: openssl rand -hex 32 > secret; chmod 600 secret")
 	}
-	s, err := base.ReadSecrets(path, variable)
-	if err != nil {
-		return nil, err
-	}
-	if info, err := os.Stat(path); err == nil && info.Mode().Perm()&0o007 != 0 {
-		// This is only a warning, because containers mount secrets with such permissions.
-		log.Warn("every user on this machine can read the cluster secret: unless the node has its own container, "+
-			"chmod 600 the file, and rotate the secret if others may have read it", zap.String("file", path))
-	}
-	return s, nil
+	return base.ReadSecrets(path, variable)
 }

@@ -8,8 +8,6 @@ import (
 	"strings"
 	"testing"
 
-	"go.uber.org/zap"
-
 	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
@@ -36,7 +34,9 @@ func TestSecret(t *testing.T) {
 		{"base64 without padding", "", "WlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlo", ""},
 		{"none", "", "", "openssl rand -hex 32"},
 		{"both", "/s", testSecret, "keep one"},
-		{"world-readable file", secretFile(testSecret, 0o444), "", ""},
+		{"world-readable file", secretFile(testSecret, 0o444), "", "(mode 0444): run chmod o-rw"},
+		{"world-writable file", secretFile(testSecret, 0o602), "", "chmod o-rw"},
+		{"file that the chart mounts", secretFile(testSecret, 0o440), "", ""},
 		{"short", "", testSecret[:62], "31 bytes but needs at least 32"},
 		{"empty", secretFile("\n", 0o600), "", "there is no secret"},
 		{"neither", "", "correct horse battery staple", "neither hex nor base64"},
@@ -44,7 +44,7 @@ func TestSecret(t *testing.T) {
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			got, err := loadSecret(tt.path, tt.variable, zap.NewNop())
+			got, err := loadSecret(tt.path, tt.variable)
 			switch {
 			case tt.want == "" && (err != nil || !got.Equal(secret.Set{testSecretRaw})):
 				t.Errorf("got %x, %v", got, err)

@@ -242,7 +242,7 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 	if c.Dir == "" {
 		return node.Config{}, base.Usagef("the node needs a data directory, such as --dir /var/lib/starling")
 	}
-	secrets, err := loadSecret(c.SecretFile, getenv(base.SecretVariable), log)
+	secrets, err := loadSecret(c.SecretFile, getenv(base.SecretVariable))
 	if err != nil {
 		return node.Config{}, err
 	}
