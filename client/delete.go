@@ -34,6 +34,9 @@ func (c *Client) Delete(ctx context.Context, key kv.Key, w Write) (Written, erro
 		return Written{}, err
 	}
 	w.Overwrite = true // the context alone would spare a value that was written since the read
+	if w.hasETag() {
+		w.Context = ""
+	}
 	return c.sendWrite(ctx, c.newDeleteRequest(key, w))
 }
 

@@ -79,14 +79,17 @@ type Write struct {
 	// [kv.CodePrecondition]. If several exclusive writes run concurrently, at most one succeeds. Treat an
 	// unknown outcome as a failure.
 	//
-	// To build a lock, acquire it with an exclusive write that has a TTL, and release it with a delete that
-	// passes the context of that write.
+	// To build a lock, acquire it with an exclusive write that has a TTL, in a linearizable bucket. Renew and
+	// release it with the ETag of the latest write in IfMatch, and without Context.
 	Exclusive bool
 	// Items makes [Client.Delete] remove the whole key without reading it first: its value, and all elements
 	// of its set, hash and sorted set.
 	Items bool
 	// IfMatch and IfNoneMatch make the write conditional. Each is an ETag or "*", which the key's values must
-	// or must not match. These conditions make races less likely, but are not a lock.
+	// or must not match. A put with IfNoneMatch "*" is an Exclusive write.
+	//
+	// An ETag in IfMatch needs a linearizable bucket, and otherwise fails with [kv.CodeContextRequired]. With Context,
+	// and in [Client.Update], any bucket accepts it, but concurrent writes can then all succeed.
 	IfMatch, IfNoneMatch string
 }
 

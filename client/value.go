@@ -191,6 +191,7 @@ const maxUpdateRounds = 16
 // With the w.Context of an earlier [Client.Get], Put replaces only the values that this
 // read returned. Values written since then stay as siblings.
 func (c *Client) Put(ctx context.Context, key kv.Key, v Value, w Write) (Written, error) {
+	w.Blind = w.Blind || w.hasETag() || w.IfNoneMatch == "*" // the condition selects the values to replace
 	w, err := c.withContext(ctx, "put", key, w)
 	if err != nil && !IsNotFound(err) {
 		return Written{}, err
@@ -244,6 +245,9 @@ func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Va
 			return Written{}, err
 		}
 		req := c.newPutRequest(key, v, w)
+		if w.IfNoneMatch == "*" && ifNoneMatch != "*" && !w.Exclusive { // an exclusive write is not possible in every bucket
+			req.query.Set("exclusive", "false")
+		}
 		if w.KeepTTL && len(o.Siblings) > 0 {
 			req.query.Del("ttl")
 			req.query.Set("expires", o.formatExpiry())
@@ -283,6 +287,10 @@ func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write
 func (w Write) needsContext() bool {
 	return w.Context == "" && !w.Blind && !w.Overwrite && !w.Exclusive && !w.Items
 }
+
+// hasETag reports whether the write is a compare-and-swap. The client must not add a context to it, because the cluster would then
+// accept it in buckets where several such writes can succeed.
+func (w Write) hasETag() bool { return w.IfMatch != "" && w.IfMatch != "*" }
 
 func (w Write) rejectKeepTTL(op string, key kv.Key) error {
 	if w.KeepTTL {

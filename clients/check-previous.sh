@@ -13,6 +13,8 @@ mkdir "$work/source" "$installed"
 git archive 5fe3a978 | tar -x -C "$work/source" # the commit of bin/starling-0.8
 git init --quiet "$work/source"                 # build.sh lists the files with git
 cd "$work/source/clients"
+# This is the upgrade step in the changelog for a delete with an ETag, in a bucket that is not linearizable.
+sed -i '/^delete /s/"ifMatch": "$etag"/&, "context": "$context"/' scenarios/scenarios.txt
 
 python3 -m venv "$installed/venv"
 python=$installed/venv/bin/python

@@ -264,9 +264,13 @@ func TestRepeatedExclusiveWritesHaveOneHolder(t *testing.T) {
 					delay := jitter(w.randUint64())
 					w.inFlight.Go(func() {
 						w.sleep(delay)
-						if _, err := w.nodes[(client+attempt)%3].Mutate(context.Background(), e); err != nil {
+						done, err := w.nodes[(client+attempt)%3].Mutate(context.Background(), e)
+						if err != nil {
 							results <- 0
 							return
+						}
+						if done.ETag == 0 { // the HTTP API would report that the lock is gone
+							t.Errorf("seed %d: client %d has won without an ETag", seed, client)
 						}
 						results <- 1 << client
 					})

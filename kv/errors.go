@@ -34,7 +34,7 @@ const (
 	CodeBadSession      Code = "bad_session"       // the session token is malformed, forged or expired
 	CodeNotFound        Code = "not_found"         // the key has no value
 	CodePrecondition    Code = "precondition"      // a condition such as If-Match or If-None-Match failed
-	CodeContextRequired Code = "context_required"  // a delete was sent without a causal context
+	CodeContextRequired Code = "context_required"  // a delete or a conditional write lacks a causal context
 	CodeTooLarge        Code = "too_large"         // a size limit was exceeded
 	CodeTooManySiblings Code = "too_many_siblings" // the key's siblings must be merged before another is added
 	CodeWriteIDExpired  Code = "write_id_expired"  // the write id is too old to tell a retry from a new write

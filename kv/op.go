@@ -246,7 +246,7 @@ func (by Author) Late(v Version) bool {
 func (by Author) occupiedError(at Key) error {
 	e := &Error{
 		Code: CodePrecondition, Outcome: NotApplied,
-		Message: fmt.Sprintf("%v already has a value, so the write with exclusive=true failed", at),
+		Message: fmt.Sprintf("%v already has a value, but the write requires that it has none", at),
 	}
 	if !by.First.IsZero() {
 		e.Outcome = Unknown

@@ -53,7 +53,7 @@ const (
 )
 
 // A routeCase is a sequence of requests on keys that no other case uses. Each request is written as its method and target,
-// a header after " | ", and a body after " < ". The variables are:
+// each header after " | ", and a body after " < ". The variables are:
 //
 //	$bucket, $name   the bucket, and a prefix of the names of the case's keys
 //	$key, $other     two keys, as bucket/name
@@ -78,6 +78,7 @@ func listRouteCases() []routeCase {
 	const inContext, inSession = " | " + schema.HeaderContext + ": $context", " | " + schema.HeaderSession + ": $session"
 	const add, addMembers = `POST /counter/$key < {"add": 1}`, `POST /set/$key < {"add": ["a", "b"]}`
 	const setFields, setScores = `POST /hash/$key < {"set": {"a": "1", "b": "2"}}`, `POST /zset/$key < {"set": {"a": 1, "b": 2}}`
+	const ifMatch, ifSeen = " | If-Match: $etag", " | If-Match: $etag" + inContext
 	const list = "GET /kv/$bucket?prefix=$name"
 	old := []string{put}
 	return []routeCase{
@@ -93,8 +94,10 @@ func listRouteCases() []routeCase {
 		{name: "old large value", before: []string{"PUT /kv/$key < $large"}, requests: []string{get, overwrite}},
 		{name: "new large value", requests: []string{"PUT /kv/$key < $large", get, get + "?monotonic=true", list + "&include=values"}},
 		{name: "if absent", requests: []string{"PUT /kv/$key | If-None-Match: * < 1"}},
-		{name: "if match", before: old, requests: []string{"PUT /kv/$key | If-Match: $etag < 2", "DELETE /kv/$key | If-Match: $etag"}},
-		{name: "exclusive", requests: []string{"PUT /kv/$key?exclusive=true&ttl=1h < 1", "DELETE /kv/$key | If-Match: $etag"}},
+		{name: "if absent, not exclusive", requests: []string{"PUT /kv/$key?exclusive=false | If-None-Match: * < 1"}},
+		{name: "if match", before: old, requests: []string{"PUT /kv/$key" + ifSeen + " < 2", "DELETE /kv/$key" + ifSeen}},
+		{name: "swap", only: "homes", before: old, requests: []string{"PUT /kv/$key" + ifMatch + " < 2", "DELETE /kv/$key" + ifMatch}},
+		{name: "exclusive", requests: []string{"PUT /kv/$key?exclusive=true&ttl=1h < 1", "DELETE /kv/$key" + ifSeen}},
 		{name: "ttl", requests: []string{"PUT /kv/$key?ttl=1h < 1", get, "PUT /kv/$key?ttl=1h&overwrite=true < 2"}},
 		{name: "expiry", before: old, requests: []string{`POST /expire/$key < {"ttl": "1h"}`, "GET /expire/$key"}},
 		{name: "new counter", requests: []string{add, "GET /counter/$key", `POST /counter/$key < {"set": 5}`}},
@@ -329,13 +332,14 @@ func (s *routeScene) sendAll(c *routeClient, requests []string, limit func(reque
 
 func (c *routeClient) send(conn net.Conn, text string) error {
 	text, body, _ := strings.Cut(os.Expand(text, func(name string) string { return c.variables[name] }), " < ")
-	text, header, hasHeader := strings.Cut(text, " | ")
-	method, target, _ := strings.Cut(text, " ")
+	lines := strings.Split(text, " | ")
+	method, target, _ := strings.Cut(lines[0], " ")
 	request, err := http.NewRequestWithContext(context.Background(), method, "http://localhost/v1"+target, strings.NewReader(body))
 	if err != nil {
 		return err
 	}
-	if name, value, _ := strings.Cut(header, ": "); hasHeader {
+	for _, header := range lines[1:] {
+		name, value, _ := strings.Cut(header, ": ")
 		request.Header.Set(name, value)
 	}
 	if err := request.Write(conn); err != nil {

@@ -8,6 +8,8 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -36,6 +38,14 @@ func (d *interceptor) lowerQuorums(key kv.Key, o *coordinator.Options) {
 	}
 }
 
+// checkExclusive refuses an exclusive write without a majority. The coordinator cannot, because it sees only the lowered quorums.
+func (d *interceptor) checkExclusive(p coordinator.Put) error {
+	of, _ := d.buckets.Table().Get(p.Key.Bucket)
+	w, _ := quorum.ParseCount(of.W) // zero if the bucket sets none
+	p.N, p.W = cmp.Or(p.N, of.N, defaults.N), cmp.Or(p.W, w, coordinator.Quorum)
+	return p.CheckExclusive()
+}
+
 func (d *interceptor) Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error) {
 	method := http.MethodGet
 	if g.NoValues {
@@ -58,10 +68,15 @@ func (d *interceptor) Put(ctx context.Context, p coordinator.Put) (coordinator.P
 	return d.coordinator.Put(ctx, p)
 }
 
+func (d *interceptor) BucketOf(key kv.Key) (bucket.Entry, error) { return d.coordinator.BucketOf(key) }
+
 func (d *interceptor) Mutate(ctx context.Context, e coordinator.Mutation) (coordinator.MutationResult, error) {
 	method := http.MethodPost
 	if e.Ops[0].Exclusive {
 		method = http.MethodPut
+		if err := d.checkExclusive(e.ToPut()); err != nil {
+			return coordinator.MutationResult{}, err
+		}
 	}
 	if err := d.admit(method, e.Key, &e.Options); err != nil {
 		return coordinator.MutationResult{}, err

@@ -51,6 +51,9 @@ func TestDeleteKeepsExpiryOfCollections(t *testing.T) {
 							header.Set("X-Starling-Context", got.Get("X-Starling-Context"))
 						case "condition":
 							header.Set("If-Match", got.Get("ETag"))
+							if !strings.Contains(mode, "home") {
+								header.Set("X-Starling-Context", got.Get("X-Starling-Context"))
+							}
 						}
 						w := send(d.method, d.path, d.body)
 						if holds := w.Header().Get("X-Starling-Holds"); holds != "" && strings.Contains(w.Header().Get("X-Starling-Advice"), "items=true") {

@@ -194,8 +194,7 @@ func (p Put) Validate() error {
 	if p.Tombstone && p.Condition.IfMatchAny && !p.Overwrite && len(p.Token.Seen) == 0 {
 		return &kv.Error{
 			Code: kv.CodeContextRequired, Outcome: kv.NotApplied,
-			Message: "If-Match: * does not identify the values to delete: send the context of a read, match the value's tag (ETag), " +
-				"or use overwrite to delete all values",
+			Message: "If-Match: * does not identify the values to delete: send the context of a read, or use overwrite to delete all values",
 		}
 	}
 	if p.Tombstone && len(p.Value) > 0 {
@@ -219,11 +218,12 @@ func (p Put) Validate() error {
 func (p Put) CheckExclusive() error {
 	exclusive := slices.ContainsFunc(p.Ops, func(op Op) bool { return op.Exclusive })
 	if exclusive && p.Sloppy {
-		return BadRequest("with sloppy=true, several concurrent writes with exclusive=true could succeed: omit sloppy")
+		return BadRequest("with sloppy=true, several concurrent writes with exclusive=true or If-None-Match: * could succeed: omit sloppy")
 	}
 	// Even with n=2, two zones may each have a local quorum of their own.
 	if exclusive && (!p.W.Overlaps(p.W, p.N) || (p.W.IsLocal() && p.N > 1)) {
-		return BadRequest("with w=%v and n=%d, several concurrent writes with exclusive=true could succeed: use w=quorum", p.W, p.N)
+		return BadRequest("with w=%v and n=%d, several concurrent writes with exclusive=true or If-None-Match: * could succeed: use w=quorum",
+			p.W, p.N)
 	}
 	return nil
 }

@@ -100,7 +100,7 @@ func (m LinkMode) CheckFeatures(name string, used Features) error {
 	case used&KeyExpiry != 0:
 		feature, alternative = "the expiry of whole keys", "delete the key, or PUT a value with a ttl in a bucket that is linked without --types"
 	case used&Locks != 0:
-		feature, alternative = "exclusive writes", "keep locks in a bucket without links, in one cluster"
+		feature, alternative = "exclusive=true or If-None-Match: *", "keep locks and unique names in a bucket without links, in one cluster"
 	case used&(Homes|AtomicBatches) != 0:
 		feature, alternative = "homes and atomic batches", "use a linearizable bucket without links, and replicate it to a standby"
 	case used&RedisPort != 0:

@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/base/jsontext"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -54,13 +55,15 @@ func (m *memoryItems) List(context.Context, coordinator.List) (coordinator.ListR
 	return coordinator.ListResult{}, m.err
 }
 
+func (*memoryItems) BucketOf(kv.Key) (bucket.Entry, error) { return bucket.Entry{}, nil }
+
 func (m *memoryItems) Mutate(_ context.Context, e coordinator.Mutation) (coordinator.MutationResult, error) {
 	leave, err := m.recordRequest(e)
 	defer leave()
 	if err != nil {
 		return coordinator.MutationResult{}, err
 	}
-	done := coordinator.MutationResult{Acked: []string{"n1", "n2"}, Token: newToken(7, 10), WriteID: e.WriteID}
+	done := coordinator.MutationResult{Acked: []string{"n1", "n2"}, Token: newToken(7, 10), ETag: 0xaa, WriteID: e.WriteID}
 	for _, op := range e.Ops {
 		at := op.Item.Of(e.Key)
 		old, was := m.items[at]

@@ -33,7 +33,7 @@ func mustWriteID(t *testing.T, text string) kv.WriteID {
 // The parameters, headers and body of a PUT or DELETE reach the coordinator.
 func TestPutTranslates(t *testing.T) {
 	key := kv.Key{Bucket: "b", Name: "k"}
-	id := mustWriteID(t, testID)
+	id, seen := mustWriteID(t, testID), contextHeader(newToken(3, 4))
 	for _, c := range []struct {
 		name, method, target, body string
 		header                     []string
@@ -80,8 +80,8 @@ func TestPutTranslates(t *testing.T) {
 			want: coordinator.Put{Key: key, Value: []byte{}, Condition: coordinator.Condition{IfMatchAny: true, IfNoneMatch: []uint64{0xcc}}},
 		},
 		{
-			name: "a condition that cannot match", method: "PUT", target: "/kv/b/k", header: []string{`If-Match: "x"`},
-			want: coordinator.Put{Key: key, Value: []byte{}, Condition: coordinator.Condition{IfMatch: []uint64{}}},
+			name: "a condition that cannot match", method: "PUT", target: "/kv/b/k", header: []string{`If-Match: "x"`, seen},
+			want: coordinator.Put{Key: key, Value: []byte{}, Token: newToken(3, 4), Condition: coordinator.Condition{IfMatch: []uint64{}}},
 		},
 		{
 			name: "delete with a context", method: "DELETE", target: "/kv/b/k?w=1",
@@ -93,8 +93,8 @@ func TestPutTranslates(t *testing.T) {
 			want: coordinator.Put{Key: key, Tombstone: true, Overwrite: true},
 		},
 		{
-			name: "delete with a condition", method: "DELETE", target: "/kv/b/k", header: []string{`If-Match: "00000000000000aa"`},
-			want: coordinator.Put{Key: key, Tombstone: true, Condition: coordinator.Condition{IfMatch: []uint64{0xaa}}},
+			name: "delete with a condition", method: "DELETE", target: "/kv/b/k", header: []string{`If-Match: "00000000000000aa"`, seen},
+			want: coordinator.Put{Key: key, Tombstone: true, Token: newToken(3, 4), Condition: coordinator.Condition{IfMatch: []uint64{0xaa}}},
 		},
 		{
 			name: "delete with a length of zero", method: "DELETE", target: "/kv/b/k?overwrite=true", header: []string{"Content-Length: 0"},

@@ -142,7 +142,7 @@ func TestSiblingETagsDependOnFormat(t *testing.T) {
 				t.Errorf("%s, If-Match of %s: %d", accept, known, a.status)
 			}
 		}
-		n.do("PUT", "/kv/b/k", "both", "If-Match: "+tag)
+		n.do("PUT", "/kv/b/k", "both", "If-Match: "+tag, contextHeader(newToken(3, 4)))
 	}
 	for _, p := range store.puts {
 		want := kv.ETag([]kv.Version{newValue(1, "milk").Version, newValue(2, "eggs").Version})

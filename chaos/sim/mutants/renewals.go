@@ -59,5 +59,26 @@ func renewalBugs() []plantedBug {
 			old:  "p.W.IsLocal() && p.N > 1",
 			new:  "false",
 		},
+		{
+			name: "If-None-Match is checked against an earlier read", breaks: "an exclusive write has one holder",
+			pkg: "./chaos/sim", test: "TestCreationHasOneWinner",
+			file: "node/api/data/conditions.go",
+			old:  "c.ifNoneMatch.any && ",
+			new:  "false && ",
+		},
+		{
+			name: "any bucket accepts a compare-and-swap", breaks: "a condition has one winner",
+			pkg: "./chaos/sim", test: "TestCompareAndSwapHasOneWinnerOrIsRefused",
+			file: "node/api/data/conditions.go",
+			old:  "if !b.HasHomes {",
+			new:  "if !b.HasHomes && false {",
+		},
+		{
+			name: "a retry succeeds although its lock is gone", breaks: "an exclusive write has one holder",
+			pkg: "./chaos/sim", test: "TestRetryOfLostLockFails",
+			file: "node/api/data/conditions.go",
+			old:  "if err == nil && done.ETag == 0 {",
+			new:  "if false {",
+		},
 	}
 }

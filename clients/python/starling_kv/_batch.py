@@ -54,7 +54,7 @@ class _Change(_Conditional):
 
 
 class Delete(_Change):
-    """Deletes a key's values in a batch. It needs context, if_match or overwrite."""
+    """Deletes a key's values in a batch. It needs context or overwrite, or if_match in a linearizable bucket."""
 
     _op = "delete"
 

@@ -59,7 +59,8 @@ class BaseBucket(Handle[R]):
         never seen. To change a value based on its content, use update.
         """
         value = expand_value(value)
-        if not ("context" in options or options.get("overwrite") or options.get("exclusive")):
+        is_exclusive = options.get("exclusive") or options.get("if_none_match") == "*"
+        if not ("context" in options or options.get("overwrite") or is_exclusive or _has_etag(options)):
             options["context"] = (yield from self._read_before_write(key, options, "*")).headers.get(CONTEXT)
         return (yield from self._write(key, value, options))
 
@@ -97,7 +98,9 @@ class BaseBucket(Handle[R]):
             if (if_match and not _matches(entry, if_match)) or _matches(entry, if_none_match):
                 raise StarlingError("precondition", "the key does not satisfy if_match or if_none_match", 412, "not_applied")
             value = expand_value((yield Resolve(change(list(entry.siblings)))))
-            condition = {"if_match": entry.etag} if entry.siblings else {"if_none_match": "*"}
+            # An exclusive write is not possible in every bucket, so only the caller's own condition asks for one.
+            create = {"if_none_match": "*", "exclusive": None if if_none_match == "*" else False}
+            condition = {"if_match": entry.etag} if entry.siblings else create
             expiry = {"ttl": None, "expires": format_expiry(entry.siblings)} if keep_ttl and entry.siblings else {}
             try:
                 return (yield from self._write(key, value, {**options, **condition, **expiry, "context": entry.context}))
@@ -189,7 +192,7 @@ class BaseBucket(Handle[R]):
         """Send an overwrite. If a read precedes it, its context alone would spare a value that was written in between."""
         # A node checks a condition on a majority, whatever r says. Below a majority, only a context is sure to remove what a read can see.
         reads_first = any(options.get(name) for name in ("r", "sloppy", "if_none_match")) or options.get("w") not in (None, "quorum", "all")
-        if not reads_first and "if_match" in options:
+        if _has_etag(options) or (not reads_first and "if_match" in options):
             return (yield from self._write(key, None, options))
         if not reads_first and (done := (yield from self._delete_existing(key, options))):
             return done
@@ -236,6 +239,11 @@ class BaseBucket(Handle[R]):
             raise reply.reject(f"has status {reply.status} instead of 204")
         count = int(reply.headers.get("x-starling-siblings", 1 if value else 0))
         return Written(reply.headers.get(CONTEXT), reply.etag, count, call.write_id)
+
+
+def _has_etag(options: Mapping[str, Any]) -> bool:
+    """A compare-and-swap must get no context, or the cluster would accept it in buckets where several can succeed."""
+    return options.get("if_match") not in (None, "*")
 
 
 def _matches(entry: Entry, tags: str | None) -> bool:

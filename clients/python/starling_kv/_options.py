@@ -59,9 +59,12 @@ class _ValueOptions(_DurabilityOptions, total=False):
 
 class _Conditions(TypedDict, total=False):
     if_match: str | None
-    """An ETag that the key must have, or "*" for any value. Conditions are atomic only in a linearizable bucket."""
+    """An ETag that the key must have, or "*" for any value.
+
+    An ETag needs a linearizable bucket. With a context, and in update, any bucket accepts it, but concurrent writes can then all succeed.
+    """
     if_none_match: str
-    """An ETag that the key must not have, or "*" for any value."""
+    """An ETag that the key must not have, or "*" for any value. A put with "*" is exclusive."""
 
 
 class UpdateOptions(_ValueOptions, _Conditions, total=False):

@@ -65,7 +65,7 @@ export class Bucket {
     checkConditions(options);
     const full = expandValue(value);
     const { blind, exclusive, overwrite, ttl } = options;
-    if (!("context" in options || blind || exclusive || overwrite)) {
+    if (!("context" in options || blind || exclusive || overwrite || options.ifNoneMatch === "*" || hasETag(options))) {
       options = { ...options, context: parseVersion(await this.#readBeforeWrite(key, options, "*")).context };
     }
     const query = expires ? { exclusive, expires } : { exclusive, ttl: formatDuration(ttl) };
@@ -94,7 +94,7 @@ export class Bucket {
   async #deleteAll(key: string, options: DeleteOptions): Promise<Written> {
     const { r, w = "quorum", sloppy, ifMatch, ifNoneMatch, writeId } = options;
     // A node checks a condition on a majority, whatever r says. Below a majority, only a context is sure to remove what a read can see.
-    const readsFirst = r || sloppy || ifNoneMatch || (w !== "quorum" && w !== "all");
+    const readsFirst = !hasETag(options) && (r || sloppy || ifNoneMatch || (w !== "quorum" && w !== "all"));
     if (!readsFirst) {
       const done = await (ifMatch ? this.#write(key, options, { method: "DELETE" }) : this.#deleteExisting(key, options));
       if (done) return done;
@@ -151,7 +151,8 @@ export class Bucket {
       }
       const expires = options.keepTTL && siblings.length > 0 ? formatExpiry(siblings) : undefined;
       const value = await change(siblings);
-      const condition = reply.status === 404 ? { ifNoneMatch: "*" } : { ifMatch: etag };
+      // An exclusive write is not possible in every bucket, so only the caller's own condition asks for one.
+      const condition = reply.status === 404 ? { ifNoneMatch: "*", ...(ifNoneMatch !== "*" && { exclusive: false }) } : { ifMatch: etag };
       try {
         return await this.#put(key, value, { ...rest, context, ...condition }, expires);
       } catch (error) {
@@ -288,4 +289,9 @@ export class Bucket {
     const reply = await this.#transport.send({ ...request, path: formatPath("expire", this.name, key) });
     return parseTime(reply.json<{ expires: string | null }>("expires").expires);
   }
+}
+
+/** A compare-and-swap must get no context, or the cluster would accept it in buckets where several can succeed. */
+function hasETag({ ifMatch }: { ifMatch?: string }): boolean {
+  return ifMatch !== undefined && ifMatch !== "*";
 }

@@ -65,9 +65,12 @@ export interface ChangeOptions extends WriteOptions, Pick<GetOptions, "sloppy"> 
 }
 
 export interface Conditions {
-  /** An ETag that the key must have, or "*" for any value. Conditions are atomic only in a linearizable bucket. */
+  /**
+   * An ETag that the key must have, or "*" for any value. An ETag needs a linearizable bucket.
+   * With a context, and in `update`, any bucket accepts it, but concurrent writes can then all succeed.
+   */
   ifMatch?: string;
-  /** An ETag that the key must not have, or "*" for any value. */
+  /** An ETag that the key must not have, or "*" for any value. A put with "*" is `exclusive`. */
   ifNoneMatch?: string;
 }
 

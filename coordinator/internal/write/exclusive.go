@@ -136,7 +136,7 @@ func (l *lostAttempt) withdrawValue(item message.Item, r kv.Record) (kv.Record, 
 func (rep *Replication) withdrawAndFail(ctx context.Context, pl quorum.Plan) error {
 	e := &kv.Error{
 		Code: kv.CodePrecondition, Outcome: kv.NotApplied, N: rep.Request.MaxN,
-		Message: errRivalValue.Error() + ", and exclusive=true requires that the key has none: try again",
+		Message: errRivalValue.Error() + ", and the write requires that the key has none: try again",
 	}
 	if err := rep.withdrawValues(ctx, pl); err != nil {
 		e.Outcome = kv.Unknown

@@ -169,7 +169,11 @@ func (rep *Replication) BuildReply() message.PutResult {
 	if rep.Request.Tombstone {
 		d.Kinds = rep.listRemainingKinds()
 	}
-	values := rep.record.View(rep.Request.policy.IsLWW(), rep.wr.pool.Clock.Time()).Values()
+	record := rep.record
+	if len(rep.exclusive) > 0 && rep.Request.createsValue() { // the write has won, so the rivals that a retry has read have withdrawn
+		record.Set = record.Without(func(v kv.Version) bool { return v.Value.Kind == kv.KindValue && !rep.Request.isOwnVersion(v, rep.dot) })
+	}
+	values := record.View(rep.Request.policy.IsLWW(), rep.wr.pool.Clock.Time()).Values()
 	d.Siblings = len(values)
 	if len(values) == 1 && rep.Request.isOwnVersion(values[0], rep.dot) {
 		d.ETag = kv.ETag(values)

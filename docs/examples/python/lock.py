@@ -50,15 +50,13 @@ class Lock:
             if error.code == "precondition" or error.outcome == "unknown":
                 return False  # if the write was stored, its TTL removes it
             raise
-        if written.etag is None:
-            return False  # the write was stored, but has since expired or been replaced
         self.etag, self.expires = written.etag, sent + self.ttl
         return True
 
 
 def main(client):
     bucket, key = client.bucket("example-locks"), f"report-{uuid.uuid4()}"
-    bucket.set_properties(home=True)  # renewing a lock is atomic only in a linearizable bucket
+    bucket.set_properties(home=True)  # only a linearizable bucket can renew and release a lock by its ETag
     first, second = Lock(bucket, key, ttl=1), Lock(bucket, key, ttl=30)
 
     # The first holder stalls for longer than its TTL, while the second waits for the lock.

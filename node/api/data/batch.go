@@ -157,7 +157,7 @@ func (s *Service) runBatchRequest(c call, r *batchRequest, admission *batchAdmis
 	case r.Delete != "" && !s.selectsValues(&c):
 		return batchResult{err: &kv.Error{
 			Code:    kv.CodeContextRequired,
-			Message: `the delete has no context: send the "context" of a read, an ETag in "if_match", or "overwrite": true to delete all values`,
+			Message: `the delete has no context: send the "context" of a read, or "overwrite": true to delete all values`,
 		}}
 	}
 	done, err := s.sendPut(&c, coordinator.Put{

@@ -1,7 +1,6 @@
 package data
 
 import (
-	"cmp"
 	"strconv"
 	"strings"
 	"time"
@@ -35,9 +34,6 @@ func (s *Service) putKey(x *httpd.Exchange) error {
 		return err
 	}
 	defer x.Leave()
-	if c.params.exclusive {
-		return s.putExclusive(x, &c, &put)
-	}
 	done, err := s.writeValue(x, &c, put)
 	if err != nil {
 		return err
@@ -107,7 +103,7 @@ func (s *Service) deleteKey(x *httpd.Exchange) error {
 		return &kv.Error{
 			Code: kv.CodeContextRequired,
 			Message: "the delete has no context: read the key and send the " + schema.HeaderContext +
-				" of that response, name the value with If-Match, or add overwrite=true to delete all values",
+				" of that response, or add overwrite=true to delete all values",
 		}
 	}
 	if err := c.awaitAdmission(x); err != nil {
@@ -174,35 +170,6 @@ func (c *call) addWriteHeaders(x *httpd.Exchange, acked, hinted []string) {
 	if len(hinted) > 0 {
 		x.AddHeader(schema.HeaderHinted, strings.Join(hinted, ", "))
 	}
-}
-
-// putExclusive handles a PUT with the query parameter exclusive=true. Such a write succeeds only if the key
-// has no value yet.
-func (s *Service) putExclusive(x *httpd.Exchange, c *call, p *coordinator.Put) error {
-	if err := s.Buckets().CheckFeatures(c.key.Bucket, bucket.Locks); err != nil {
-		return err
-	}
-	op := coordinator.Op{Verb: coordinator.VerbSet, Value: p.Value, ContentType: p.ContentType, Meta: p.Meta, Exclusive: true}
-	if p.TTL != 0 {
-		op.Ends = cmp.Or(p.Expires, s.Clock.EndAfter(p.TTL))
-	}
-	x.Attempted = true
-	m := c.newMutation([]coordinator.Op{op})
-	m.NoDefaultTTL = p.NoDefaultTTL
-	done, err := s.KV.Mutate(c.ctx, m)
-	if err != nil {
-		return err
-	}
-	c.respondWritten(x, coordinator.PutResult{Token: done.Token, ETag: done.ETag, Siblings: 1, Acked: done.Acked})
-	return nil
-}
-
-// checkExclusive refuses headers and parameters that contradict exclusive=true.
-func (c *call) checkExclusive() error {
-	if c.params.exclusive && (c.hasContext || c.ifMatch.given || c.ifNoneMatch.given || c.params.overwrite) {
-		return httpd.BadRequest("exclusive=true writes only if the key has no value: remove the context, If-Match, If-None-Match and overwrite")
-	}
-	return nil
 }
 
 // deleteWithItems handles a DELETE with items=true, which removes the key's value and all its collections.

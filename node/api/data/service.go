@@ -34,6 +34,9 @@ type KV interface {
 	ByScore(ctx context.Context, q coordinator.ScoreQuery) (found []coordinator.ScoredMember, more bool, err error)
 	Count(ctx context.Context, o coordinator.Options, key kv.Key, kind kv.ItemKind) (uint64, error)
 	List(ctx context.Context, l coordinator.List) (coordinator.ListResult, error)
+
+	// BucketOf returns the properties of a key's bucket. Unlike [Service.Buckets], it fails if this node has not received them yet.
+	BucketOf(key kv.Key) (bucket.Entry, error)
 }
 
 // Service handles the requests on keys. All fields are required and must not change once it serves requests.

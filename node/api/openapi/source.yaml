@@ -92,8 +92,9 @@ paths:
           example: never
         - name: exclusive
           description: >-
-            Writes only if the key has no value. Cannot be combined with a context, a condition or `overwrite`. To use the
-            key as a lock, add `ttl`, and renew and release it with the latest ETag in `If-Match`.
+            `true` writes only if the key has no value, and lets at most one concurrent writer succeed. It cannot be combined
+            with a context, a condition or `overwrite`. To use a key of a linearizable bucket as a lock, add `ttl`, and renew
+            and release it with the latest ETag in `If-Match`. `false` lets concurrent writes with `If-None-Match: *` all succeed.
           schema: *bool
         - {name: Content-Encoding, in: header, schema: &string {type: string}, description: Stored with the value.}
       requestBody: {description: The value. Any content type is allowed., content: {application/octet-stream: *bytes}}
@@ -101,13 +102,14 @@ paths:
         "204":
           description: At least `w` replicas have stored the change.
           headers: [X-Starling-Context, X-Starling-Session, ETag, X-Starling-Siblings, X-Starling-Acked, X-Starling-Hinted, X-Starling-Write-Id]
-      errors: [409, 411, 412, 413, 504, 507]
+      errors: [409, 411, 412, 413, 428, 504, 507]
     delete:
       operationId: deleteValue
       tags: [values]
       summary: Delete a value
       description: >-
-        Needs a context, an ETag in `If-Match`, `overwrite` or `items`, unless the bucket uses last write wins.
+        Needs a context, `overwrite` or `items`, unless the bucket uses last write wins. In a linearizable bucket, an ETag
+        in `If-Match` is enough.
         Without `items`, the key's collections remain, and keep their expiry.
       role: write
       parameters:
@@ -1225,12 +1227,14 @@ components:
     If-Match:
       name: If-Match
       in: header
-      description: Proceeds only if the key has one of these ETags, or any value for `*`. Atomic only in a linearizable bucket.
+      description: >-
+        Proceeds only if the key has one of these ETags, or any value for `*`. Outside a linearizable bucket, a write with an
+        ETag also needs a context, and concurrent writes can all succeed.
       schema: &etags {type: string, pattern: '^(\*|(W/)?"[!#-~]*"(, ?(W/)?"[!#-~]*")*)$'}
     If-None-Match:
       name: If-None-Match
       in: header
-      description: Proceeds only if the key has none of these ETags, or no value for `*`. Atomic only in a linearizable bucket.
+      description: Proceeds only if the key has none of these ETags, or no value for `*`. A PUT with `*` implies `exclusive=true`.
       schema: *etags
 
   headers:
@@ -1278,7 +1282,7 @@ components:
     "412": {x-error-codes: [precondition], headers: [X-Starling-Context, X-Starling-Session], description: A condition or `exclusive=true` failed.}
     "413": {x-error-codes: [too_large], description: "The key, the body or the metadata exceeds a limit."}
     "417": {x-error-codes: [bad_request], description: The `Expect` header is not supported.}
-    "428": {x-error-codes: [context_required], description: The request does not say which values to remove or replace.}
+    "428": {x-error-codes: [context_required], description: "The write needs a context, or a linearizable bucket."}
     "429": {x-error-codes: [over_rate], headers: [Retry-After], description: The access token has exceeded its rate limit.}
     "431": {x-error-codes: [too_large], description: The request line and headers exceed 96 KiB or 256 lines.}
     "500": {x-error-codes: [internal], description: The node had an unexpected error and logged its cause.}

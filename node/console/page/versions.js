@@ -82,7 +82,9 @@ async function restoreExpiry(path, expires) {
  */
 export async function replaceValues({ path, values, context }, value, conditions = {}, send = request) {
   const headers = { ...value.headers, ...conditions, ...(context && { 'X-Starling-Context': context }) };
-  const response = await send('PUT', `/kv/${path}${value.expires === Infinity ? '' : `?ttl=${formatTTL(value.expires)}`}`, { body: value.data, headers });
+  const query = new URLSearchParams(value.expires === Infinity ? {} : { ttl: formatTTL(value.expires) });
+  if (conditions['If-None-Match']) query.set('exclusive', 'false'); // an exclusive write is not possible in every bucket
+  const response = await send('PUT', `/kv/${path}${query.size > 0 ? `?${query}` : ''}`, { body: value.data, headers });
   const count = Number(response.headers.get('X-Starling-Siblings') ?? 1);
   if (count === 1 && values.length > 0) {
     await restoreExpiry(path, value.expires).catch((error) => {

@@ -246,7 +246,10 @@ func TestImportKeepsWhatAppears(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	f.setFault(func(_ string, r *http.Request) int {
 		if r.Method == http.MethodPut && r.Header.Get("If-None-Match") == "*" {
-			return http.StatusPreconditionFailed
+			bucket, name, _ := strings.Cut(r.URL.Path[strings.Index(r.URL.Path, "/kv/")+len("/kv/"):], "/")
+			if _, err := f.keys.Client.Put(r.Context(), client.Key{Bucket: bucket, Name: name}, client.Value{}, client.Write{}); err != nil {
+				t.Error(err)
+			}
 		}
 		return 0
 	})

@@ -114,6 +114,7 @@ var linkedFeatures = []struct{ name, script string }{
 		east POST /expire/$B/k {"ttl":"1h"} !! PUT a value
 		west POST /expire/$B/missing {"ttl":"never"} !! PUT a value
 		both PUT /kv/$B/lock?exclusive=true&ttl=1m me !! keep locks
+		both PUT /kv/$B/name|If-None-Match:* me !! keep locks
 		both PUT /buckets/$B {"home":true} !! standby
 		both POST /batch {"atomic":true,"requests":[{"put":"$B/k","value":"v","overwrite":true}]} !! standby
 		both POST /batch {"atomic":true,"requests":[{"get":"$B/k"}]} !! standby`},
@@ -121,7 +122,7 @@ var linkedFeatures = []struct{ name, script string }{
 		west join --types
 		east PUT /kv/$B/k v
 		west GET /kv/$B/k ~> status 200
-		west PUT /kv/$B/k|If-None-Match:* v => status 412
+		west PUT /kv/$B/k?exclusive=false|If-None-Match:* v => status 412
 		west PUT /kv/$B/k|X-Starling-Context:$CONTEXT w
 		east PUT /kv/$B/k|X-Starling-Context:$CONTEXT x => bad_context
 		east PUT /kv/$B/s|X-Starling-Session:new v

@@ -173,13 +173,20 @@ var valueScenarios = []scenario{
 		put("milk", client.Write{Blind: true, IfNoneMatch: "*"}),
 		put("eggs", client.Write{Blind: true, IfNoneMatch: "*"}),
 		get,
-		func(k *scenarioRun) (any, error) { return k.put("tea", client.Write{Blind: true, IfMatch: k.lastETag}) },
-		put("x", client.Write{Blind: true, IfMatch: `"0123456789abcdef"`}),
+		func(k *scenarioRun) (any, error) { return k.put("tea", client.Write{IfMatch: k.lastETag}) },
+		func(k *scenarioRun) (any, error) {
+			return k.put("tea", client.Write{Context: k.lastContext, IfMatch: k.lastETag})
+		},
+		func(k *scenarioRun) (any, error) {
+			return k.put("x", client.Write{Context: k.lastContext, IfMatch: `"0123456789abcdef"`})
+		},
 		get,
 		func(k *scenarioRun) (any, error) {
 			return k.put("x", client.Write{Blind: true, IfNoneMatch: k.lastETag})
 		},
-		func(k *scenarioRun) (any, error) { return k.remove(client.Write{Blind: true, IfMatch: k.lastETag}) },
+		func(k *scenarioRun) (any, error) {
+			return k.remove(client.Write{Context: k.lastContext, IfMatch: k.lastETag})
+		},
 		put("again", client.Write{Blind: true, IfNoneMatch: "*"}),
 		get,
 	}},

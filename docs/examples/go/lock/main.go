@@ -49,7 +49,7 @@ func (l *lock) renew(ctx context.Context) error {
 	if l.held.ETag == "" { // without an ETag, the write would be unconditional
 		return errNotHeld
 	}
-	return l.write(ctx, client.Write{Context: l.held.Context, IfMatch: l.held.ETag, TTL: l.ttl})
+	return l.write(ctx, client.Write{IfMatch: l.held.ETag, TTL: l.ttl})
 }
 
 // release frees the lock, unless it has already expired or has another holder.
@@ -57,7 +57,7 @@ func (l *lock) release(ctx context.Context) error {
 	if l.held.ETag == "" {
 		return nil
 	}
-	_, err := l.client.Delete(ctx, l.key, client.Write{Context: l.held.Context, IfMatch: l.held.ETag})
+	_, err := l.client.Delete(ctx, l.key, client.Write{IfMatch: l.held.ETag})
 	l.held, l.expires = client.Written{}, time.Time{}
 	if client.CodeOf(err) == kv.CodePrecondition {
 		return nil
@@ -73,8 +73,6 @@ func (l *lock) write(ctx context.Context, w client.Write) error {
 		return errNotHeld
 	case err != nil:
 		return err
-	case held.ETag == "": // a retry found that the write was stored, but has since expired or been replaced
-		return errNotHeld
 	}
 	l.held, l.expires = held, sent.Add(l.ttl)
 	return nil
@@ -114,7 +112,7 @@ func run(nodes []string) error {
 		return err
 	}
 	defer c.Close()
-	// Renewing a lock is atomic only in a linearizable bucket.
+	// Only a linearizable bucket can renew and release a lock by its ETag.
 	if _, err := c.PutBucket(ctx, "example-locks", client.Properties{Home: true}); err != nil {
 		return err
 	}

@@ -217,9 +217,6 @@ func (im *importer) putIfChanged(ctx context.Context, f regularFile, data []byte
 	switch {
 	case client.IsNotFound(err):
 		write.Context, write.Blind = client.ContextOf(err), true
-		if im.keep {
-			write.IfNoneMatch = "*"
-		}
 	case err != nil:
 		return done, err
 	default:
@@ -229,11 +226,27 @@ func (im *importer) putIfChanged(ctx context.Context, f regularFile, data []byte
 		return done, nil
 	}
 	v := client.Value{Data: data, ContentType: guessContentType(f.path, data), Meta: map[string]string{metaOrigin: im.origin}}
-	_, err = im.client.Put(ctx, key, v, write)
-	if client.CodeOf(err) == kv.CodePrecondition && client.OutcomeOf(err) == kv.NotApplied {
-		return keptExisting, nil // another client wrote the key after it was checked
+	if im.keep {
+		return im.putIfAbsent(ctx, key, v)
 	}
+	_, err = im.client.Put(ctx, key, v, write)
 	return done, err
+}
+
+// putIfAbsent stores v unless another client has written the key since it was checked. Unlike an exclusive write, an update
+// works in every bucket.
+func (im *importer) putIfAbsent(ctx context.Context, key kv.Key, v client.Value) (fileOutcome, error) {
+	errExists := errors.New("the key has a value")
+	_, err := im.client.Update(ctx, key, func(o client.Object) (client.Value, error) {
+		if len(o.Siblings) > 0 {
+			return v, errExists
+		}
+		return v, nil
+	}, im.write)
+	if errors.Is(err, errExists) {
+		return keptExisting, nil
+	}
+	return storedNew, err
 }
 
 // classifyExisting decides whether a file whose key already holds a value counts as already stored, kept or
