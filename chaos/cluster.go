@@ -131,6 +131,7 @@ func (t *tester) startNode(ctx context.Context, h *host, memory *rig.Group, flag
 	}
 	if t.local.network != nil {
 		prefix = append(prefix, t.local.network.CommandPrefix(h.index)...)
+		serve = append(serve, "--access=open") // the workloads run on another host, without a token
 	}
 	var redis []string
 	if t.RedisRate > 0 {

@@ -263,7 +263,7 @@ func newTestNetwork(t *testing.T, slots int) *testNetwork {
 // newCluster returns a test cluster whose nodes each run on their own host of the network.
 func (r *testNetwork) newCluster() *clustertest.Cluster {
 	c := clustertest.New(r.t, founders, r.hosts)
-	c.Host, c.Prefix = r.network.Address, r.network.CommandPrefix
+	c.Host, c.Prefix, c.IsOpen = r.network.Address, r.network.CommandPrefix, true
 	return c
 }
 

@@ -318,8 +318,7 @@ func (t *tester) connectRedis(ctx context.Context, h *host, database int) (_ *re
 		socket, err = (&net.Dialer{Timeout: redisTimeout}).DialContext(ctx, "tcp", h.redis)
 		return err
 	}
-	// Dial from inside the node's network namespace, because without authentication a node accepts Redis
-	// clients only on its loopback interface.
+	// Dial from inside the node's network namespace, because the Redis port listens on its loopback interface.
 	if t.local.network != nil && h.index < len(t.hosts) {
 		err = t.local.network.RunOn(h.index, dial)
 	} else {

@@ -56,7 +56,7 @@ func startRegions(t *testing.T) *regions {
 	t.Helper()
 	r := &regions{t: t, network: newTestNetwork(t, regionNodes).network}
 	c := clustertest.New(t, regionNodes, regionNodes)
-	c.Host, c.Prefix, c.Redis = r.network.Address, r.network.CommandPrefix, true
+	c.Host, c.Prefix, c.Redis, c.IsOpen = r.network.Address, r.network.CommandPrefix, true, true
 	for i := range regionNodes {
 		n := c.NewNode(i, fmt.Sprintf("--zone=z%d", i%regionCount))
 		client := redis.NewClient(&redis.Options{Addr: n.Redis, Dialer: r.newDialer(i), DB: 8, MaxRetries: -1, ReadTimeout: time.Minute})

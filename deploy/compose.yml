@@ -1,7 +1,7 @@
 # Runs three nodes on this machine, each with its own volume:
 #   echo "STARLING_SECRET=$(openssl rand -hex 32)" > deploy/.env
 #   docker compose -f deploy/compose.yml up --build
-# The nodes listen on ports 8701 to 8703, and are reachable only from this machine.
+# The nodes listen on ports 8701 to 8703, are reachable only from this machine, and need no token.
 name: starling
 
 x-node: &node
@@ -15,6 +15,8 @@ x-node: &node
 
 x-settings: &settings
   STARLING_SECRET: "${STARLING_SECRET:?create a secret as shown at the top of compose.yml}"
+  # A node cannot tell who is behind a published port. Remove this line if you publish one on another address than 127.0.0.1.
+  STARLING_ACCESS: open
   STARLING_DIR: /data/node
   STARLING_PEER: 0.0.0.0:8901
   STARLING_GOSSIP: 0.0.0.0:9001

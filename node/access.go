@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"net"
+	"net/netip"
+	"slices"
 	"time"
 
 	"go.uber.org/zap"
@@ -24,6 +26,8 @@ func (n *Node) initAccessGate() {
 		SigningKeys:    func() [][]byte { return n.currentCredentials().signingKeys },
 		Now:            time.Now,
 		CheckLinkToken: n.CheckLinkToken,
+		Open:           n.cfg.Open,
+		IsOwnAddress:   n.isOwnAddress,
 	})
 	n.audit = audit.New(cmp.Or(n.cfg.AuditLog, n.log))
 	n.onClose(func() error {
@@ -50,26 +54,36 @@ func (n *Node) currentCredentials() *credentials {
 	return cached
 }
 
-// warnIfUnauthenticated logs a warning for each HTTP port that other machines can reach while authentication
-// is off.
-func (n *Node) warnIfUnauthenticated() {
-	if n.gate.AuthRequired() {
-		return
-	}
-	for _, l := range []net.Listener{n.listeners.client, n.listeners.admin} {
-		if at, ok := l.Addr().(*net.TCPAddr); ok && !at.IP.IsLoopback() {
+// listClientListeners returns the open ports other than those for peers and gossip.
+func (n *Node) listClientListeners() []net.Listener {
+	all := []net.Listener{n.listeners.client, n.listeners.admin, n.listeners.redis, n.listeners.sentinel}
+	return slices.DeleteFunc(all, func(l net.Listener) bool { return l == nil })
+}
+
+// isOwnAddress reports whether the node advertises ip, or has bound a port for clients to it.
+func (n *Node) isOwnAddress(ip netip.Addr) bool {
+	return ip == n.cfg.advertiseIP.Unmap() || slices.ContainsFunc(n.listClientListeners(), func(l net.Listener) bool {
+		at, ok := l.Addr().(*net.TCPAddr)
+		return ok && at.AddrPort().Addr().Unmap() == ip
+	})
+}
+
+// logRemoteAccess says how each port that other machines can reach treats them, unless the cluster is closed.
+func (n *Node) logRemoteAccess() {
+	for _, l := range n.listClientListeners() {
+		at, ok := l.Addr().(*net.TCPAddr)
+		switch policy := n.gate.Policy(); {
+		case !ok || at.IP.IsLoopback():
+		case policy == access.Open:
 			n.log.Warn("authentication is off, so anyone who can reach this address can read and change all data: "+
 				"run starling access close to require access tokens", zap.Stringer("address", at))
+		case policy == access.LocalOnly:
+			n.log.Info("clients on other machines need TLS and an access token: see starling token create", zap.Stringer("address", at))
 		}
 	}
 }
 
-func accessMode(g *access.Gate) string {
-	if g.AuthRequired() {
-		return "closed"
-	}
-	return "open"
-}
+func accessMode(g *access.Gate) string { return string(g.Policy()) }
 
 // The access table (the access tokens, and whether authentication is on) on a node's disk may be out of date.
 // It may contain a token that was revoked while the node was down, or say that authentication is off when it

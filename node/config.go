@@ -58,9 +58,10 @@ type Config struct {
 	// from the secret.
 	TLSCert, TLSKey string
 
-	// Closed turns authentication on for the whole cluster. An operator's explicit choice, on or off, takes
-	// precedence. If Closed is false, the cluster keeps its current setting, which is initially off.
-	Closed bool
+	// Closed requires a token from every client of the whole cluster. Open lets every client use this node without one. With
+	// neither, only the clients on the node's own machine need no token. An operator's command, starling access open or close,
+	// takes precedence over both, and Closed on any node takes precedence over Open.
+	Closed, Open bool
 
 	// DevSocket is the control socket of starling dev, through which operators can stop and start the
 	// processes of a local cluster. By default the node does not offer that.

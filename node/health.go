@@ -179,7 +179,7 @@ func (i inspector) awaitReady(ctx context.Context) {
 	id, _ := i.Views().Cluster()
 	i.log.Info(i.readyMessage()+id.String(), zap.Int("members", len(i.Views().Current().Newest().Members())),
 		zap.String("client", i.ClientURL()), zap.String("admin", i.AdminURL()))
-	i.warnIfUnauthenticated()
+	i.logRemoteAccess()
 }
 
 // readyMessage returns the log message for a node that has become ready. The caller appends the cluster id.

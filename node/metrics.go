@@ -119,7 +119,7 @@ func (n *Node) collectAccess(emit emitter) {
 			next = min(next, float64(t.Until.Unix()))
 		}
 	}
-	emit.addFlag("access_closed", "1 if authentication is on, so that clients need access tokens.", known.AuthRequired())
+	emit.addFlag("access_closed", "1 if all clients need access tokens, including local ones.", known.AuthRequired())
 	emit.addGauge("access_tokens", "Number of valid access tokens.", float64(len(tokens)))
 	emit.addGauge("access_tokens_expiring", "Access tokens in use that expire within two weeks, or have just expired.",
 		float64(len(known.ListExpiring(time.Now()))))

@@ -122,6 +122,7 @@ func (n *Node) serveStandby() error {
 		Gate: access.NewGate(access.Config{
 			Table: func() (access.Table, access.SyncState) { return n.standby.AccessTable(), access.Synced },
 			Admin: func(token string) bool { return n.currentCredentials().admins.Has(token) }, Now: time.Now,
+			Open: n.cfg.Open, IsOwnAddress: n.isOwnAddress,
 		}),
 		Audit: audit.New(cmp.Or(n.cfg.AuditLog, n.log)), Registry: n.registry, Log: n.log.Named("api"), SlowLog: &n.slowLog,
 		TLS: n.tlsPort, Web: n.cfg.Web, Limits: httpd.Limits{Connections: n.cfg.MaxConnections}, Timeout: n.cfg.Defaults.Timeout,

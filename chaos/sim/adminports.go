@@ -235,7 +235,9 @@ func (p *process) openAdminPort(m *machine) *httpd.Server {
 	if p.admin != nil {
 		return p.admin
 	}
-	gate := access.NewGate(access.Config{Table: func() (access.Table, access.SyncState) { return access.Table{}, access.Synced }})
+	gate := access.NewGate(access.Config{
+		Open: true, Table: func() (access.Table, access.SyncState) { return access.Table{}, access.Synced },
+	})
 	server, err := httpd.New(httpd.Config{
 		Gate: gate, Audit: audit.New(zap.NewNop()), Registry: prometheus.NewRegistry(), Log: zap.NewNop(), SlowLog: new(slowlog.Log),
 		Clock: p.Clock(),

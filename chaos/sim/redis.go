@@ -147,7 +147,7 @@ func (l *pipeListener) Close() error {
 // Addr implements [net.Listener].
 func (*pipeListener) Addr() net.Addr { return loopbackConn{}.RemoteAddr() }
 
-// loopbackConn reports a loopback address, because a server without authentication refuses all other clients.
+// loopbackConn reports a loopback address, because all other clients need a token.
 type loopbackConn struct{ net.Conn }
 
 // RemoteAddr implements [net.Conn].

@@ -24,6 +24,10 @@ func TestNginxLeavesPausedNode(t *testing.T) {
 	local := nodes[0]
 	proxy := startFailoverProxy(t, cluster, nodes)
 
+	// The proxy is on the node's machine, but its clients may be anywhere.
+	proxy.expect(t, "GET /v1/kv/b/visits", "", http.StatusUnauthorized)
+	cluster.MustCLI(local.Listen, "access", "open", "--secret-file="+filepath.Join(cluster.Dir, "secret"))
+
 	// This poll outlasts the probe's timeout, as any slow request may.
 	proxy.expect(t, "GET /v1/watch/quiet?from=now&wait=2s", "", http.StatusOK)
 

@@ -56,7 +56,7 @@ type Manifest struct {
 	Assessed bool `json:"assessed,omitempty"`
 	// Access is the encoded table of access tokens, if it was requested. It holds only the hashes of the tokens.
 	Access []byte `json:"access,omitempty"`
-	// IsOpen means that authentication was off. Releases before 0.6 never set it.
+	// IsOpen means that local clients needed no token. Releases before 0.6 never set it.
 	IsOpen bool `json:"open,omitempty"`
 	// Settings holds the shared settings of the nodes, which a standby compares with its own. Releases before 0.6 omit them.
 	Settings map[string]string `json:"settings,omitempty"`

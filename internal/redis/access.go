@@ -3,7 +3,6 @@ package redis
 import (
 	"bytes"
 	"crypto/tls"
-	"net"
 	"slices"
 	"time"
 
@@ -24,16 +23,12 @@ const handshakeTimeout = 10 * time.Second
 func (c *client) checkAccess() error {
 	if !c.receivedData {
 		c.receivedData = true
-		from, ok := c.raw.RemoteAddr().(*net.TCPAddr)
-		c.isLocal = ok && from.IP.IsLoopback()
 		if err := c.startTLS(); err != nil {
 			return err
 		}
 	}
-	if !c.isLocal {
-		if err := c.checkRemoteAccess(); err != nil {
-			return err
-		}
+	if err := c.checkEncryption(&c.visitor); err != nil {
+		return err
 	}
 	refusal := c.visitor.Authenticate()
 	if authenticated := refusal == nil; authenticated != c.authenticated {
@@ -60,17 +55,20 @@ func (c *client) startTLS() error {
 	return c.conn.SetWriteDeadline(time.Time{})
 }
 
-// checkRemoteAccess returns an error unless clients on other machines may use this connection. That requires
-// authentication to be on, and TLS to protect the token.
-func (c *client) checkRemoteAccess() error {
-	if !c.server.Gate.AuthRequired() {
-		return proto.Error("DENIED authentication is off, so clients on other machines are refused: turn it on with " +
-			"starling access close, or connect from the node's own machine")
+// checkEncryption returns an error if a client on another machine needs a token, and has no TLS to protect it. v is the client's
+// session, or the hub's copy of it.
+func (c *client) checkEncryption(v *access.Session) error {
+	if v.IsLocal() || !v.NeedsToken() {
+		return nil
 	}
-	if _, encrypted := c.conn.(interface{ ConnectionState() tls.ConnectionState }); !encrypted {
-		return proto.Error("DENIED clients on other machines must use TLS: connect with rediss:// or --tls")
+	if _, encrypted := c.conn.(interface{ ConnectionState() tls.ConnectionState }); encrypted {
+		return nil
 	}
-	return nil
+	message := "DENIED clients on other machines must use TLS: connect with rediss:// or --tls"
+	if c.server.Gate.Policy() == access.LocalOnly {
+		message += ", and send an access token as the password; " + access.LocalOnlyAdvice
+	}
+	return proto.Error(message)
 }
 
 // authenticateWith makes token the client's credential. If the token is rejected, the client keeps its

@@ -151,18 +151,50 @@ func TestAuthenticationChangesApplyToOpenConnections(t *testing.T) {
 	if got := roundTrip(t, local, "PING"); got != "+PONG" {
 		t.Errorf("with authentication off, local PING = %s, want PONG", got)
 	}
-	if got := roundTrip(t, remote, "PING"); !strings.HasPrefix(got, "-DENIED ") {
-		t.Errorf("with authentication off, remote PING = %s, want DENIED", got)
-	}
-	if got := roundTrip(t, remote, "PING"); got != "closed" {
-		t.Errorf("after DENIED, PING = %s, want a closed connection", got)
+	plain := join(func(c net.Conn) net.Conn { return remoteConn{c} })
+	if got := roundTrip(t, plain, "PING"); got != "+PONG" {
+		t.Errorf("in an open cluster, remote PING = %s, want PONG", got)
 	}
 	auth.setAuthentication(true)
+	if got := roundTrip(t, plain, "PING"); !strings.HasPrefix(got, "-DENIED ") {
+		t.Errorf("with authentication on again, remote PING without TLS = %s, want DENIED", got)
+	}
+	if got := roundTrip(t, plain, "PING"); got != "closed" {
+		t.Errorf("after DENIED, PING = %s, want a closed connection", got)
+	}
 	if got := roundTrip(t, local, "PING"); !strings.HasPrefix(got, "-NOAUTH ") {
 		t.Errorf("with authentication on again, PING = %s, want NOAUTH", got)
 	}
 	if got := roundTrip(t, local, largeCommand); !strings.Contains(got, "at most") {
 		t.Errorf("large command without authentication = %s, want a size error", got)
+	}
+}
+
+func TestOtherMachinesNeedTokenByDefault(t *testing.T) {
+	auth := &fakeAccess{hearing: access.Synced}
+	auth.addToken(t, "st_reader", access.Grant{Role: access.Read})
+	s := newTestServer(t, auth)
+	join := func() net.Conn {
+		clientEnd, serverEnd := net.Pipe()
+		s.acceptClient(remoteConn{serverEnd})
+		return clientEnd
+	}
+	if got := roundTrip(t, join(), "PING"); !strings.HasPrefix(got, "-DENIED ") || !strings.Contains(got, "starling access open") {
+		t.Errorf("PING without TLS = %s, want DENIED with a remedy", got)
+	}
+	remote := tls.Client(join(), &tls.Config{InsecureSkipVerify: true})
+	for _, step := range [][2]string{
+		{"PING", "-NOAUTH "},
+		{"AUTH wrong", "-WRONGPASS "},
+		{"AUTH st_reader", "+OK"},
+		{"PING", "+PONG"},
+		{"FLUSHALL", "-NOPERM "},
+		{"RESET", "+RESET"},
+		{"PING", "-NOAUTH "},
+	} {
+		if got := roundTrip(t, remote, step[0]); !strings.HasPrefix(got, step[1]) {
+			t.Errorf("%s = %s, want %s", step[0], got, step[1])
+		}
 	}
 }
 

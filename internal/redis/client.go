@@ -23,7 +23,6 @@ type client struct {
 	raw          net.Conn // the accepted socket, which other goroutines may close
 	conn         net.Conn // the socket, or the TLS connection on top of it
 	receivedData bool     // the first bytes have arrived, so it is known whether the client uses TLS
-	isLocal      bool     // the client connects from a loopback address
 	guest        *preauth.Entry
 	id           int64
 	connectedAt  time.Time
@@ -115,6 +114,7 @@ func (c *client) reset() {
 	c.setProtocol(false)
 	c.selectDatabase(0)
 	c.visitor = c.server.Gate.NewSession()
+	c.visitor.SetLocal(c.server.Gate.IsLocal(c.raw.RemoteAddr(), c.raw.LocalAddr()))
 	c.setAuthenticated(c.visitor.Authenticate() == nil)
 }
 

@@ -20,8 +20,8 @@ func countBatches(t *testing.T, s *Server, valueBytes int) (batches int) {
 		push := fmt.Sprintf("*3\r\n$5\r\nLPUSH\r\n$1\r\nq\r\n$%d\r\n%s\r\n", valueBytes, strings.Repeat("x", valueBytes))
 		_, _ = far.Write([]byte(strings.Repeat(push, 100)))
 	}()
-	c := newClient(s, near)
-	c.receivedData, c.isLocal, c.leftPreAuth = true, true, true
+	c := newClient(s, localConn{near})
+	c.receivedData, c.leftPreAuth = true, true
 	for commands := 0; commands < 100; batches++ {
 		if !c.receiveCommands() {
 			t.Fatalf("the connection ended after %d commands", commands)
@@ -64,8 +64,8 @@ func TestBuffersStayUntilIdle(t *testing.T) {
 	s := newTestServer(t, auth)
 	synctest.Test(t, func(t *testing.T) {
 		near, far := net.Pipe()
-		c := newClient(s, near)
-		c.receivedData, c.isLocal, c.leftPreAuth = true, true, true
+		c := newClient(s, localConn{near})
+		c.receivedData, c.leftPreAuth = true, true
 		sizes := make(chan int, 100)
 		go func() {
 			for c.receiveCommands() {

@@ -260,7 +260,7 @@ func (h *Hub) hasKeyspaceSubscribers(db int) bool {
 // because a subscriber may never send one. The caller must hold Hub.mu.
 func (c *client) mayReceive(bucket string) bool {
 	switch {
-	case !c.isLocal && c.checkRemoteAccess() != nil:
+	case c.checkEncryption(&c.hubVisitor) != nil:
 	case c.server.isSentinelPort && c.hubVisitor.Authenticate() == nil:
 		return true
 	case c.hubVisitor.CanRead(c.subscriptionBucket):

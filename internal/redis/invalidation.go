@@ -58,7 +58,7 @@ func (c *client) sendInvalidation(bucket string, names []string) {
 	c.server.Hub.mu.Lock()
 	defer c.server.Hub.mu.Unlock()
 	to := cmp.Or(c.tracking.options.redirect, c)
-	mayRead := (c.isLocal || c.checkRemoteAccess() == nil) && c.hubVisitor.CanRead(bucket) && to.user() == c.user()
+	mayRead := c.checkEncryption(&c.hubVisitor) == nil && c.hubVisitor.CanRead(bucket) && to.user() == c.user()
 	if !mayRead || !to.enqueueInvalidation(names) {
 		c.Abort()
 		to.enqueueInvalidation(nil)

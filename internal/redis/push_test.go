@@ -31,8 +31,7 @@ func TestSlowSubscribersAreDropped(t *testing.T) {
 		}
 		listen := func(channel string) (c *client, far net.Conn) {
 			near, far := net.Pipe()
-			c = newClient(s, near)
-			c.isLocal = true
+			c = newClient(s, localConn{near})
 			c.guest = s.conns.Add(c, near, &s.port, false)
 			s.Hub.setSubscribed(c, 0, channel, true)
 			return c, far

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
@@ -110,6 +111,7 @@ func withAccess(a *fakeAccess) func(*Options) {
 				return a.Table(), map[bool]access.SyncState{false: access.Synced}[a.unsynced]
 			},
 			Admin:          func(token string) bool { return "Authorization: Bearer "+token == adminHeader },
+			IsOwnAddress:   func(ip netip.Addr) bool { return ip.String() == "192.0.2.1" },
 			CheckLinkToken: func(string, string) error { return nil },
 			Now:            time.Now, SigningKeys: func() [][]byte { return [][]byte{[]byte("key")} },
 		})
@@ -362,6 +364,9 @@ func TestHTTPSRequired(t *testing.T) {
 	}
 	ask := func(passed bool, target, field string) response {
 		return from(func(c net.Conn) net.Conn { return remoteConn{c} }, passed, target, field)
+	}
+	if _, err := table.Set(t.Context(), false); err != nil {
+		t.Fatal(err)
 	}
 	if a := ask(false, "/kv/b/k", "X-Nothing: 1"); a.status != 200 {
 		t.Errorf("open: %d %s", a.status, a.body)

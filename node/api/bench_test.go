@@ -120,6 +120,8 @@ func (r *repeatingConn) Close() error { close(r.closed); return nil }
 
 func (*repeatingConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)} }
 
+func (r *repeatingConn) LocalAddr() net.Addr { return r.RemoteAddr() }
+
 func (*repeatingConn) SetDeadline(time.Time) error { return nil }
 
 func (*repeatingConn) SetReadDeadline(time.Time) error { return nil }

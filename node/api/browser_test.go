@@ -71,7 +71,7 @@ func TestForeignPages(t *testing.T) {
 				w := dial(t, addr)
 				w.send(c.request + " HTTP/1.1\r\n" + strings.Join(header, "\r\n") + "\r\n\r\n")
 				a := w.readResponse(method)
-				if c.refused == "" || addr == elsewhere && strings.HasPrefix(c.refused, "--") {
+				if c.refused == "" {
 					if a.status >= 300 {
 						t.Errorf("%s: %d %s", path, a.status, a.body)
 					}

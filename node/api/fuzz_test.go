@@ -49,7 +49,7 @@ func (t *replayConn) SetReadDeadline(time.Time) error { return nil }
 
 func (t *replayConn) SetWriteDeadline(time.Time) error { return nil }
 
-func (t *replayConn) RemoteAddr() net.Addr { return &net.TCPAddr{} }
+func (t *replayConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv6loopback} }
 
 func (t *replayConn) LocalAddr() net.Addr { return &net.TCPAddr{} }
 

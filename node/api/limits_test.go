@@ -265,7 +265,7 @@ func connectToFullServer(t *testing.T) (*Server, *rawClient) {
 		t.Fatal(err)
 	}
 	near, far := net.Pipe()
-	s.server.ServeConn(far, httpd.DataPort, false)
+	s.server.ServeConn(addressedConn{far, "127.0.0.1", "127.0.0.1"}, httpd.DataPort, false)
 	t.Cleanup(func() {
 		if err := errors.Join(near.Close(), s.Close(context.WithoutCancel(t.Context()))); err != nil {
 			t.Error(err)

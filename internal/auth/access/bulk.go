@@ -8,7 +8,7 @@ import "time"
 
 // listLimiters returns the limiters that count the client's requests: a derived token's own, and that of the stored token.
 func (v *Session) listLimiters(now time.Time) (all []*limiter) {
-	if v.gate.AllowsAll(Any) {
+	if v.AllowsAll(Any) {
 		return nil
 	}
 	if d := v.derived; d != nil && d.Rate != 0 {

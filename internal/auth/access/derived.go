@@ -146,7 +146,7 @@ func (v *Session) HasDerivedToken() bool { return IsDerived(v.presented) }
 // AuthenticateForKeys is like [Session.Authenticate], but also accepts a derived token. The caller must pass each key that
 // the request uses to [Session.AuthorizeKeys].
 func (v *Session) AuthenticateForKeys() error {
-	if !v.HasDerivedToken() || v.gate.AllowsAll(Any) {
+	if !v.HasDerivedToken() || v.AllowsAll(Any) {
 		return v.Authenticate()
 	}
 	_, err := v.identifyDerived()
@@ -156,7 +156,7 @@ func (v *Session) AuthenticateForKeys() error {
 // AuthorizeKeys is like [Session.Authorize] for a request that uses only keys that begin with prefix, so it also accepts a
 // derived token. For a single key, pass its name.
 func (v *Session) AuthorizeKeys(needs Role, bucket, prefix string) error {
-	if !v.HasDerivedToken() || v.gate.AllowsAll(needs) {
+	if !v.HasDerivedToken() || v.AllowsAll(needs) {
 		return v.Authorize(needs, bucket)
 	}
 	d, err := v.checkDerived(needs, bucket, prefix)
@@ -173,7 +173,7 @@ func (v *Session) AuthorizeKeys(needs Role, bucket, prefix string) error {
 // CheckReadable returns an error unless the client may still read the keys that begin with prefix. Long-running requests
 // call it repeatedly, so it does not count against the rate limit.
 func (v *Session) CheckReadable(bucket, prefix string) error {
-	if v.gate.AllowsAll(Any) {
+	if v.AllowsAll(Any) {
 		return nil
 	}
 	if v.HasDerivedToken() {

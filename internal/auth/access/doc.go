@@ -1,9 +1,10 @@
 // Package access decides which clients may do what. It knows nothing of HTTP or sockets, so that every port
 // of a node checks access in the same way.
 //
-// Authentication is either off (the cluster is "open") or on ("closed"). When it is on, a client presents an
-// access token, or the admin token that is derived from the cluster secret. The mode and the access tokens
-// are stored in a [Table]. Tables merge, so two nodes that have exchanged their tables hold the same one. A
+// A [Policy] says which clients need a token: by default those on other machines, or else all ("closed") or
+// none ("open"). Such a client presents an access token, or the admin token that is derived from the cluster
+// secret. The operator's choice of a policy (the mode) and the access tokens are stored in a [Table]. Tables
+// merge, so two nodes that have exchanged their tables hold the same one. A
 // table stores only the hashes of tokens. A revocation always wins a merge, and of two changes of the mode
 // the later one wins. The table also records the hour of each token's last use ([Gate.CollectUses]).
 //
@@ -12,11 +13,12 @@
 // A node has one [Gate], and each connection has a [Session] of that gate:
 //
 //	session := gate.NewSession()
+//	session.SetLocal(gate.IsLocal(conn))            // and false for a request that a proxy has forwarded
 //	session.SetToken(token)                         // whenever the client sends one: Authorization, AUTH
 //	err := session.Authenticate()                   // is the token valid? This decides the reply to AUTH.
 //	err := session.Authorize(access.Write, "carts") // before each command; "" means all buckets
 //
-// The error is nil or a [*RefusedError]. When authentication is off, the checks succeed on every node that
+// The error is nil or a [*RefusedError]. If the client needs no token, the checks succeed on every node that
 // has learned so. A session hashes a repeated token only once, but still notices immediately when the token
 // is revoked or expires, or when authentication is turned on.
 //

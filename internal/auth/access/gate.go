@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"net/netip"
 	"sync"
 	"time"
 
@@ -21,7 +22,7 @@ type Gate struct {
 	derivedRates, byteRates derivedRates
 }
 
-// Config holds the dependencies of a [Gate]. All fields are required, except SigningKeys and CheckLinkToken.
+// Config holds the dependencies of a [Gate]. Table, Admin and Now are required.
 type Config struct {
 	// Table returns the current token table, and whether it is in sync with the other nodes.
 	Table func() (Table, SyncState)
@@ -32,6 +33,10 @@ type Config struct {
 	SigningKeys func() [][]byte
 	// CheckLinkToken returns nil if a token belongs to a link of the bucket. By default no token does.
 	CheckLinkToken func(bucket, token string) error
+	// Open selects the policy [Open] for this node, as long as the table has no mode.
+	Open bool
+	// IsOwnAddress reports whether the node is configured to listen on an address or to advertise it. See [Gate.IsLocal].
+	IsOwnAddress func(netip.Addr) bool
 }
 
 // SyncState says whether a node has synchronized its token table with the cluster since it started.
@@ -41,8 +46,8 @@ const (
 	// Unsynced means that the node may have missed changes to the table while it was down. It accepts only
 	// the admin token that is derived from the cluster secret.
 	Unsynced SyncState = iota
-	// Standalone means that the node belongs to no cluster yet. If authentication is off, the node serves its
-	// own status and metrics to anyone.
+	// Standalone means that the node belongs to no cluster yet. The node serves its own status and metrics to
+	// the clients that need no token.
 	Standalone
 	// Synced means that the node's token table is up to date, so all requests are checked against it.
 	Synced
@@ -58,19 +63,6 @@ func NewGate(c Config) *Gate {
 		derivedRates: derivedRates{limiters: make(map[derivedToken]*limiter)},
 		byteRates:    derivedRates{limiters: make(map[derivedToken]*limiter)},
 	}
-}
-
-// AuthRequired reports whether authentication is on, as far as this node knows.
-func (g *Gate) AuthRequired() bool {
-	t, _ := g.cfg.Table()
-	return t.AuthRequired()
-}
-
-// AllowsAll reports whether requests that need the given role are allowed without a token. That is so only if
-// authentication is off, and the node is sure that its copy of that setting is current.
-func (g *Gate) AllowsAll(needs Role) bool {
-	t, state := g.cfg.Table()
-	return needs != Link && !t.AuthRequired() && (state == Synced || state == Standalone && (needs == Any || needs == Metrics))
 }
 
 // NewSession returns the session of a new connection, which has presented no token yet.
@@ -96,7 +88,8 @@ func (g *Gate) limiter(hash Hash, t Table, perSecond uint32) *limiter {
 // Session is the authentication state of one connection. Only one goroutine may use it at a time, but another
 // goroutine may use a copy.
 type Session struct {
-	gate *Gate
+	gate    *Gate
+	isLocal bool
 	// The token that the client presented. Copies of the session share the slice, so it is replaced and never
 	// modified.
 	presented []byte
@@ -116,7 +109,7 @@ type Session struct {
 // SetToken sets the token for later requests. An empty token clears it.
 func (v *Session) SetToken(token []byte) {
 	if !bytes.Equal(token, v.presented) {
-		*v = Session{gate: v.gate, presented: bytes.Clone(token)}
+		*v = Session{gate: v.gate, isLocal: v.isLocal, presented: bytes.Clone(token)}
 	}
 }
 
@@ -148,14 +141,14 @@ func (v *Session) Name() string {
 // Authorize returns nil if the client has the needed role in bucket, and a [*RefusedError] otherwise. An
 // empty bucket means all buckets. The call counts against the token's rate limit.
 func (v *Session) Authorize(needs Role, bucket string) error {
-	if v.gate.AllowsAll(needs) {
+	if v.AllowsAll(needs) {
 		return nil
 	}
 	if needs == Link {
 		return v.authorizeLink(bucket)
 	}
 	err := v.RequireToken(needs, bucket)
-	if err != nil && v.gate.AllowsAll(needs) { // the node has just learned that authentication is off
+	if err != nil && v.AllowsAll(needs) { // the node has just learned that the client needs no token
 		return nil
 	}
 	return err
@@ -165,9 +158,8 @@ func (v *Session) Authorize(needs Role, bucket string) error {
 // not count against the rate limit.
 func (v *Session) CanRead(bucket string) bool { return v.CheckReadable(bucket, "") == nil }
 
-// RequireToken is like Authorize, but requires a token even when authentication is off. It guards the
-// creation of tokens. Otherwise anyone could create a token while authentication is off, and use it after
-// authentication is turned on.
+// RequireToken is like Authorize, but requires a token under every [Policy]. It guards the creation of tokens.
+// Otherwise anyone could create a token while the cluster is open, and use it after it is closed.
 func (v *Session) RequireToken(needs Role, bucket string) error {
 	admin, err := v.identify()
 	if admin || err != nil {
@@ -188,11 +180,11 @@ func (v *Session) checkRole(needs Role, bucket string) error {
 
 // Authenticate returns nil if the client's token is valid or none is needed, and a [*RefusedError] otherwise.
 func (v *Session) Authenticate() error {
-	if v.gate.AllowsAll(Any) {
+	if v.AllowsAll(Any) {
 		return nil
 	}
 	_, err := v.identify()
-	if err != nil && v.gate.AllowsAll(Any) {
+	if err != nil && v.AllowsAll(Any) {
 		return nil
 	}
 	return err

@@ -205,6 +205,7 @@ func TestAuthTurnedOffDuringCheck(t *testing.T) {
 			Admin: func(string) bool { return false }, Now: time.Now,
 		})
 		v := g.NewSession()
+		v.SetLocal(true)
 		if err := check(&v); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}

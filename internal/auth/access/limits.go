@@ -14,7 +14,7 @@ type Limits struct {
 
 // Limits returns the limits of the derived token that the session has verified. Other tokens have none.
 func (v *Session) Limits() Limits {
-	if v.derived == nil || v.gate.AllowsAll(Any) {
+	if v.derived == nil || v.AllowsAll(Any) {
 		return Limits{}
 	}
 	return v.derived.Limits

@@ -76,7 +76,7 @@ func (o Mode) compare(p Mode) int {
 }
 
 // Table holds the access tokens of a cluster and its authentication mode. It is immutable: changes return a
-// new Table. The zero Table has no tokens, and authentication is off.
+// new Table. The zero Table has no tokens and no mode. See [Table.Policy].
 type Table struct {
 	mode   Mode
 	tokens map[Hash]Token // never modified after construction

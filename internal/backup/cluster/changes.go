@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -159,7 +160,7 @@ func (s *Client) fetchCatalog(ctx context.Context, withTokens bool) (c backup.Ca
 	}
 	err = s.CallAnyOwner(ctx, func(ctx context.Context, o Member) error {
 		state, err := s.fetchCheckedState(ctx, o)
-		c.IsOpen = state.Access == "open"
+		c.IsOpen = state.Access == string(access.Open) || state.Access == string(access.LocalOnly)
 		return err
 	})
 	return c, err

@@ -116,7 +116,8 @@ func (l *responseLoss) shouldLose(name string) bool {
 // proxyHTTP returns the address of a proxy that loses the first response to every write.
 func (l *responseLoss) proxyHTTP(t *testing.T, node string) string {
 	t.Helper()
-	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: node})
+	// With Rewrite, the proxy adds no X-Forwarded-For, which would make the node ask for a token.
+	proxy := &httputil.ReverseProxy{Rewrite: func(r *httputil.ProxyRequest) { r.SetURL(&url.URL{Scheme: "http", Host: node}) }}
 	proxy.Transport = clustertest.HTTPClient.Transport
 	proxy.ModifyResponse = func(r *http.Response) error {
 		if id := r.Request.Header.Get("X-Starling-Write-Id"); id != "" && l.shouldLose(id) {

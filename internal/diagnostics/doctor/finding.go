@@ -111,6 +111,7 @@ const (
 	SettingIgnored   Row = "setting-ignored"
 	ZoneMissing      Row = "zone-missing"
 	MixedReleases    Row = "mixed-releases"
+	LockedOut        Row = "locked-out"
 	OpenFiles        Row = "open-files"
 	Memory           Row = "memory"
 	SlowRequests     Row = "slow-requests"
@@ -138,7 +139,7 @@ const (
 var Rows = []Row{
 	DataLost, FilesLost,
 	RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, NodeLate, DiskLost,
-	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases,
+	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases, LockedOut,
 	OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, DiskVolatile, CatchingUp, Quarantine,
 	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, RestorePoint, Standby, Link, TokenExpires, Siblings, Quota,
 }

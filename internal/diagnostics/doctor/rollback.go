@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -29,6 +30,9 @@ func ExamineRollback(s State, now time.Time, quote func(string) string) []Findin
 		default:
 			e.checkRollbackBlockers(n.Name, report, quote)
 		}
+	}
+	if s.Access == string(access.LocalOnly) && len(listExposed(s.Nodes, nil)) > 0 {
+		e.addf(Warn, "", "give all clients tokens, and run starling access close", "0.8 serves other machines without a token")
 	}
 	Sort(e.found)
 	if BlocksRollback(e.found) {

@@ -61,6 +61,9 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 		request = append(append(request, '?'), x.Query...)
 	}
 	request = append(request, " HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"...)
+	if !x.Visitor().IsLocal() { // the other node must check the token, even if its own machine needs none
+		request = append(request, "Forwarded: for=unknown\r\n"...)
+	}
 	for name, value := range x.Header.All() {
 		if slices.Contains(forwardedHeaders, string(name)) {
 			request = fmt.Appendf(request, "%s: %s\r\n", name, value)

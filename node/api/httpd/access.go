@@ -36,16 +36,25 @@ func (x *Exchange) AuditRefusal(err error) error {
 	if !access.IsTransient(err) {
 		x.server.audit.Refused(x.conn.visitor.Name(), x.conn.RemoteAddr(), x.methodAndPath(), err)
 	}
+	if r, ok := errors.AsType[*access.RefusedError](err); ok && r.Reason == access.NoToken && x.isRefusedAsRemote() {
+		return &kv.Error{Code: kv.CodeNoAccess, Message: "an access token is required: send the header Authorization: Bearer TOKEN, " +
+			"or give the command --token-file or --secret-file; " + access.LocalOnlyAdvice}
+	}
 	return AccessError(err)
+}
+
+// isRefusedAsRemote reports whether the client would need no token if it were on the node's machine.
+func (x *Exchange) isRefusedAsRemote() bool {
+	return !x.conn.visitor.IsLocal() && x.server.gate.Policy() == access.LocalOnly
 }
 
 // checkAccess returns an error unless the client has the role in the given scope. A request that needs an
 // access token must also arrive over a secure connection.
 func (s *Server) checkAccess(x *Exchange, role access.Role, scope Scope) error {
-	if role == access.None || scope != ScopeAuthenticated && s.gate.AllowsAll(role) {
+	if role == access.None || scope != ScopeAuthenticated && x.conn.visitor.AllowsAll(role) {
 		return nil
 	}
-	if (scope == ScopeAuthenticated || s.gate.AuthRequired()) && !x.conn.isSecure() {
+	if (scope == ScopeAuthenticated || x.conn.visitor.NeedsToken()) && !x.conn.isSecure() {
 		return httpsRequiredError(x)
 	}
 	x.identifyClient()
@@ -102,8 +111,11 @@ func (x *Exchange) checkDerivedToken(role access.Role, scope Scope) error {
 }
 
 func httpsRequiredError(x *Exchange) error {
-	return &Error{Status: fasthttp.StatusForbidden, Code: codeHTTPSRequired, Message: fmt.Sprintf(
-		"HTTPS is required for requests from other machines: use https://%s%s", x.Header.Host(), x.Target())}
+	message := fmt.Sprintf("HTTPS is required for requests from other machines: use https://%s%s", x.Header.Host(), x.Target())
+	if x.isRefusedAsRemote() {
+		message += " with an access token; " + access.LocalOnlyAdvice
+	}
+	return &Error{Status: fasthttp.StatusForbidden, Code: codeHTTPSRequired, Message: message}
 }
 
 // identifyClient passes the request's bearer token to the connection's [access.Session], which decides what

@@ -3,7 +3,6 @@ package httpd
 import (
 	"bytes"
 	"fmt"
-	"net"
 	"net/netip"
 	"net/url"
 	"strings"
@@ -15,7 +14,7 @@ import (
 
 // Web configures what browsers may do on behalf of web pages.
 type Web struct {
-	// AllowedHosts lists the host names under which browsers may reach the node on a loopback address, in
+	// AllowedHosts lists the host names under which browsers may reach the node without a token, in
 	// addition to localhost and IP addresses. "*" allows all names.
 	AllowedHosts []string
 	// Origins lists the origins of web pages that may use the data port (CORS), such as
@@ -57,7 +56,8 @@ func (s *Server) checkBrowserRequest(x *Exchange) error {
 		}
 		return foreignPageError("a web page of another origin may not make changes: " + remedy)
 	}
-	if host := hostName(h.Host()); isFromBrowser(h) && isLoopback(x.conn) && !s.web.allowsHost(host) {
+	// DNS rebinding gives a page no token, so it gains nothing where one is needed.
+	if host := hostName(h.Host()); isFromBrowser(h) && !x.conn.visitor.NeedsToken() && !s.web.allowsHost(host) {
 		return foreignPageError(fmt.Sprintf("a browser requested the host %.100q, which could be a DNS rebinding attack: "+
 			"use localhost or an IP address, or allow the name with --allowed-hosts", host))
 	}
@@ -97,11 +97,6 @@ func isFromBrowser(h *fasthttp.RequestHeader) bool {
 
 // MaybeBrowser reports whether the request has a header that is typical of browsers, and of fetch in Node.js.
 func (x *Exchange) MaybeBrowser() bool { return x.requestHead.maybeBrowser }
-
-func isLoopback(c net.Conn) bool {
-	addr, ok := c.LocalAddr().(*net.TCPAddr)
-	return ok && addr.IP.IsLoopback()
-}
 
 // hostName returns the value of a Host header in lower case, without its port or a trailing dot.
 func hostName(host []byte) string {

@@ -35,6 +35,7 @@ type requestHead struct {
 	http10          bool  // the request uses HTTP/1.0
 	emptyHost       bool  // the Host header is present but empty
 	maybeBrowser    bool  // a header suggests that a browser sent the request
+	isProxied       bool  // a header shows that a proxy has forwarded the request
 }
 
 // headScanner finds the empty line that ends a request's headers, while they arrive in pieces. It examines
@@ -158,7 +159,7 @@ func (p *headParser) parseField(line []byte) error {
 }
 
 // checkField validates the headers that determine the framing of a request or the identity of its client, and
-// notes those typical of browsers. The name is ASCII, so case folding is safe.
+// notes those typical of browsers and proxies. The name is ASCII, so case folding is safe.
 func (p *headParser) checkField(name, value []byte) error {
 	switch {
 	case isNamed(name, "Content-Length"):
@@ -176,15 +177,32 @@ func (p *headParser) checkField(name, value []byte) error {
 	case isNamed(name, "Authorization"):
 		return checkSingle(&p.tokens, "Authorization")
 	case isNamed(name, "Connection"):
-		p.closeAfter = p.closeAfter || listContains(value, "close")
+		p.parseConnection(value)
 	case isNamed(name, "Expect"):
 		return p.parseExpect(value)
 	case isNamed(name, "Origin"), isNamed(name, "Sec-Fetch-Site"), isNamed(name, "Accept-Language"):
 		p.maybeBrowser = true
 	case isNamed(name, "Trailer"):
 		return framingError("trailers are not supported: send all headers before the body")
+	case isProxyHeader(name):
+		p.isProxied = true
 	}
 	return nil
+}
+
+// isProxyHeader reports whether proxies use a header to mark the requests that they forward. Its value is never trusted.
+func isProxyHeader(name []byte) bool {
+	const prefix = "X-Forwarded-"
+	return isNamed(name, "Forwarded") || isNamed(name, "Via") || isNamed(name, "X-Real-IP") ||
+		len(name) > len(prefix) && isNamed(name[:len(prefix)], prefix)
+}
+
+func (p *headParser) parseConnection(value []byte) {
+	if listContains(value, "close") {
+		p.closeAfter = true
+		// An unconfigured nginx adds none of the usual headers. It gives itself away by this one, which is redundant in HTTP/1.0.
+		p.isProxied = p.isProxied || p.http10
+	}
 }
 
 func checkSingle(times *int, name string) error {

@@ -120,6 +120,7 @@ func (s *Server) Serve(ln net.Listener, p Port, forwarded bool) error {
 func (s *Server) ServeConn(nc net.Conn, p Port, forwarded bool) {
 	c, shortOfFiles := newConn(s, nc, p), s.limits.isShortOfFiles(nc, p)
 	c.forwarded, c.address = forwarded, fairshare.IdentifyAddress(nc.RemoteAddr())
+	c.isLocal = s.gate.IsLocal(nc.RemoteAddr(), nc.LocalAddr())
 	c.preauth = s.conns.Add(c, nc, &s.ports[p], shortOfFiles)
 	switch {
 	case c.preauth != nil:

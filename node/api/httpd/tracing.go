@@ -56,7 +56,7 @@ func (s *Server) startTrace(x *Exchange) error {
 		return nil
 	}
 	parent, state := x.Header.Peek(HeaderTraceparent), x.readTracestate()
-	if x.conn.visitor.HasDerivedToken() && !s.gate.AllowsAll(access.Any) {
+	if x.conn.visitor.HasDerivedToken() && !x.conn.visitor.AllowsAll(access.Any) {
 		if isRequested {
 			return x.AuditRefusal(errEndUserTrace)
 		}

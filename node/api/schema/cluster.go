@@ -12,8 +12,7 @@ type Cluster struct {
 	Node string `json:"node"`       // name of the responding node
 	ID   string `json:"cluster_id"` // empty until the node has joined a cluster
 	View string `json:"view"`       // digest of the ring layouts (partition assignments) that the node knows
-	// Access is "closed" if clients need an access token, and "open" if not. It is empty on nodes that do not
-	// support tokens.
+	// Access says which clients need an access token: all ("closed"), those on other machines ("local") or none ("open").
 	Access string `json:"access,omitempty"`
 	Nodes  []Node `json:"nodes"`
 	// Layout is the newest active assignment of partitions to nodes, or nil if the node knows none yet.

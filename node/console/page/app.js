@@ -32,7 +32,7 @@ function draw() {
   document.title = `${page.title} – Starling`;
   morphChildren(top, header(page));
   morphChildren(main, content(page));
-  morphChildren(foot, state.nodes ? [h('span', {}, `Reported by ${state.nodes.node}. Cluster ${state.nodes.cluster_id.slice(0, 8)}, layout ${state.nodes.layout}, authentication ${{ open: 'off', closed: 'on' }[state.nodes.access ?? 'open'] ?? state.nodes.access}.`)] : []);
+  morphChildren(foot, state.nodes ? [h('span', {}, `Reported by ${state.nodes.node}. Cluster ${state.nodes.cluster_id.slice(0, 8)}, layout ${state.nodes.layout}, authentication ${{ open: 'off', local: 'on for other machines', closed: 'on' }[state.nodes.access ?? 'open'] ?? state.nodes.access}.`)] : []);
 }
 
 function header(page) {

@@ -65,7 +65,9 @@ type Cluster struct {
 
 	Sentinel bool // whether the nodes have a Sentinel port, which needs Redis and standalone mode
 
-	Host   func(slot int) string   // returns the IP address of the node with that index; nil means 127.0.0.1
+	Host func(slot int) string // returns the IP address of the node with that index; nil means 127.0.0.1
+	// IsOpen lets clients on other hosts do without a token.
+	IsOpen bool
 	Prefix func(slot int) []string // returns a command, such as nsenter, to run the node under; may be nil
 
 	founders int // number of initial members
@@ -189,6 +191,9 @@ func (n *Node) Start(flags ...string) {
 		args = c.Prefix(n.Slot)
 	}
 	args = slices.Concat(args, []string{c.Program}, n.ServeArgs(n.DataDir(), c.secretFile()))
+	if c.IsOpen {
+		args = append(args, "--access=open")
+	}
 	if c.Redis {
 		args = append(args, "--redis="+n.Redis)
 	}

@@ -22,7 +22,7 @@ import (
 
 // AccessCmd implements starling access.
 type AccessCmd struct {
-	Close accessCloseCmd `cmd:"" help:"Turn authentication on: require an access token."`
+	Close accessCloseCmd `cmd:"" help:"Require an access token from every client, including local ones."`
 	Open  accessOpenCmd  `cmd:"" help:"Turn authentication off: anyone who can reach a node has full access."`
 }
 
@@ -36,8 +36,8 @@ type accessCloseCmd struct{ accessFlags }
 // Help returns the long description that --help prints for the command.
 func (*accessCloseCmd) Help() string {
 	return `Requires an access token for every request. It takes effect immediately, without a restart,
-and lasts until you run starling access open. Clients on other machines must then also use
-HTTPS. Give your clients their tokens first: nodes accept tokens while authentication is off.
+and lasts until you run starling access open. By default, only clients on other machines need a
+token. They must also use TLS. Give your clients their tokens first.
 
 Examples:
   starling access close --secret-file secret`
@@ -49,6 +49,16 @@ func (c *accessCloseCmd) Run(ctx context.Context, env *base.Env) error {
 }
 
 type accessOpenCmd struct{ accessFlags }
+
+// Help returns the long description that --help prints for the command.
+func (*accessOpenCmd) Help() string {
+	return `By default, a node serves only its own machine without a token. After this command, anyone who
+can reach the client, admin or Redis port of any node can read, change and delete all data,
+without TLS. It takes effect immediately, and lasts until you run starling access close.
+
+Examples:
+  starling access open --secret-file starling-data/secret`
+}
 
 // Run turns authentication off.
 func (c *accessOpenCmd) Run(ctx context.Context, env *base.Env) error {

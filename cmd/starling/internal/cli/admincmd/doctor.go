@@ -40,6 +40,9 @@ a node or some requests are failing. WARN means that something needs attention. 
 docs/runbook.md for details. The exit code is 0 if there are no problems, 1 if there are, and
 6 if no node responds.
 
+Before an upgrade, run the new binary with --config on each node's machine. It reports what
+would lock clients out, or keep that node from starting.
+
 With --rollback, FAIL means that something blocks a rollback, or that a node could not be
 checked. WARN names a feature that would stop working, and leaves the exit code at 0. See
 docs/upgrading.md.
@@ -74,7 +77,9 @@ func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.Parse
 	if c.Rollback {
 		return c.printFindings(env, doctor.ExamineRollback(state, env.Now(), base.ShellQuote))
 	}
-	return c.printFindings(env, doctor.Examine(state, env.Now()))
+	found := slices.Concat(examineUpgrade(ctx, state.Cluster), doctor.Examine(state, env.Now()))
+	doctor.Sort(found)
+	return c.printFindings(env, found)
 }
 
 // printFindings prints the doctor's findings, and returns an error if they call for exit code 1.

@@ -121,6 +121,8 @@ func (c *standbyPromoteCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	if p := status.Promoted; p.AuthRequired && !p.HasTokens {
 		base.Printf(env.Stderr, "warning: %s: run starling token create, or starling access open\n", standby.TokensMissing)
+	} else if !p.AuthRequired {
+		base.Printf(env.Stderr, "note: other machines need a token, unless the nodes have access=open or you run starling access open\n")
 	}
 	if c.Wait > 0 {
 		err = c.awaitCluster(ctx, env, endpoint, &status)

@@ -137,6 +137,8 @@ func printNodes(p *base.Page, c doctor.State) {
 		p.AddRow(cells...)
 	}
 	switch c.Access {
+	case "local":
+		p.Linef("access: local (other machines need an access token)")
 	case "open":
 		p.Linef("access: open (authentication is off)")
 	case "closed":

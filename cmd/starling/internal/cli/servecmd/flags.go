@@ -19,7 +19,7 @@ type nodeFlags struct {
 
 type networkFlags struct {
 	Listen string `default:"${listen}" help:"Address of the client port (HTTP and HTTPS)."`
-	Admin  string `default:"127.0.0.1:8801" help:"Address of the admin port. It exposes all data, so restrict access."`
+	Admin  string `default:"127.0.0.1:8801" help:"Address of the admin port, for admin commands, metrics and the console."`
 	Peer   string `default:"127.0.0.1:8901" help:"Address for requests from other nodes."`
 	Gossip string `default:"127.0.0.1:9001" help:"Address for membership gossip (TCP and UDP)."`
 
@@ -48,12 +48,12 @@ type membershipFlags struct {
 type protectionFlags struct {
 	SecretFile string `type:"path" placeholder:"FILE" help:"File with the cluster secret, in hex or base64. Or set STARLING_SECRET."`
 
-	Access string `enum:"open,closed" default:"open" help:"Initial mode of authentication: open (off) or closed (access tokens required)."`
+	Access string `enum:",open,closed" default:"" help:"Who needs a token: all clients (closed) or none (open). Default: other machines."`
 
 	TLSCert string `name:"tls-cert" type:"path" placeholder:"FILE" help:"PEM certificate for HTTPS. Default: one signed by the cluster's CA."`
 	TLSKey  string `name:"tls-key" type:"path" placeholder:"FILE" help:"Private key for --tls-cert. Both files are reloaded when they change."`
 
-	AllowedHosts []string `placeholder:"NAME" help:"Host names besides localhost that browsers may use for a loopback address; * for any."`
+	AllowedHosts []string `placeholder:"NAME" help:"Host names for the certificate, and for browsers without a token; * for any."`
 	CORSOrigins  []string `name:"cors-origins" help:"Web origins allowed to call this node, such as https://shop.example; * for any."`
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/base/bytesize"
 	"github.com/starling-kv/starling/internal/base/deadline"
@@ -57,7 +58,6 @@ type ServeCmd struct {
 const (
 	durabilityAsync = "async"
 	joinManual      = "manual"
-	accessClosed    = "closed"
 )
 
 // Help returns the long description that --help prints for the command.
@@ -257,7 +257,8 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 		AdvertiseHost: c.AdvertiseHost, AdvertisePorts: c.AdvertisePorts, Seeds: c.Seeds, Secrets: secrets, SecretFile: c.SecretFile,
 		TLSCert: c.TLSCert, TLSKey: c.TLSKey, PlainPeers: c.PlainPeers,
 		DevSocket: c.DevSocket, DevLatency: c.DevLatency, DevFaults: c.DevFaults,
-		Closed: c.Access == accessClosed, RejoinEmpty: c.RejoinEmpty, JoinManual: c.Join == joinManual,
+		Closed: c.Access == string(access.Closed), Open: c.Access == string(access.Open),
+		RejoinEmpty: c.RejoinEmpty, JoinManual: c.Join == joinManual,
 		Zone: c.Zone, Weight: c.Weight,
 		Bootstrap: c.Bootstrap, Expect: c.Expect, Partitions: c.Partitions,
 		Async:          c.Durability == durabilityAsync,
