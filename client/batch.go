@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/internal/base/jsontext"
@@ -66,7 +67,9 @@ type BatchResult struct {
 	Status int // the HTTP status that the request would have had on its own, or 0 if it got none
 	// SiblingCount is the key's number of values after a write that did not replace them all, and otherwise 0.
 	SiblingCount int
-	Err          error // nil, or an [*Error] whose WriteID can go into [BatchRequest.WriteID] for a retry
+	// Holds is as in [Written]. Without Context or IfMatch, a delete that leaves collections also fails, as [Client.Delete] does.
+	Holds string
+	Err   error // nil, or an [*Error] whose WriteID can go into [BatchRequest.WriteID] for a retry
 }
 
 // Batch sends up to 1000 requests together, and returns their results in the same order. It retries a batch that fails as a
@@ -259,7 +262,10 @@ type batchResultJSON struct {
 }
 
 func (a *batchResultJSON) toResult(r *BatchRequest, inDoubt bool) BatchResult {
-	out := BatchResult{Object: a.toObject(), Status: a.Status, SiblingCount: a.SiblingCount}
+	out := BatchResult{Object: a.toObject(), Status: a.Status, SiblingCount: a.SiblingCount, Holds: strings.Join(a.Holds, ", ")}
+	if r.Op == BatchDelete && out.Holds != "" && r.Context == "" && r.IfMatch == "" {
+		out.Err = newRemainderError(r.Key, r.WriteID, out.Holds)
+	}
 	if e := a.Error; e != nil {
 		if e.Context = a.Context; inDoubt && r.Op != BatchGet && !e.Final {
 			e.Outcome = kv.Unknown

@@ -81,7 +81,7 @@ func TestUpdateKeepsConcurrentRenewal(t *testing.T) {
 		}
 		key := client.Key{Bucket: bucket, Name: "ann"}
 		renew := func() error { _, err := c.Expire(t.Context(), key, time.Hour, client.Write{}); return err }
-		if err := updateAgainst(t, c, key, client.Write{KeepTTL: true}, renew); err != nil {
+		if err := updateAgainst(t, c, key, client.Write{}, renew); err != nil {
 			t.Fatal(err)
 		}
 		cluster.Advance(30 * time.Minute)

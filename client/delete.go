@@ -4,15 +4,38 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"strings"
 
 	"github.com/starling-kv/starling/kv"
 )
 
+const opDelete = "delete"
+
 // Delete removes the values of key that w.Context covers. Without w.Context it removes all values, including
 // those that the caller has never seen. That is atomic in a linearizable bucket. If the key has no value, the
 // error satisfies [IsNotFound], unless an earlier attempt may have removed it.
+//
+// Only [Write.Items] also removes the key's collections. If one remains, the error has the code [kv.CodeWrongKind], although the
+// values are gone. A delete with w.Context or w.IfMatch is meant only for values, and just reports collections in [Written.Holds].
 func (c *Client) Delete(ctx context.Context, key kv.Key, w Write) (Written, error) {
-	if err := w.rejectKeepTTL("delete", key); err != nil {
+	done, err := c.deleteValues(ctx, key, w)
+	if err != nil || done.Holds == "" || w.Context != "" || w.IfMatch != "" {
+		return done, err
+	}
+	return done, newRemainderError(key, done.WriteID, done.Holds)
+}
+
+// newRemainderError returns the error for a delete that has removed the values of key, but has left the collections in holds.
+func newRemainderError(key kv.Key, id kv.WriteID, holds string) error {
+	return &Error{Op: opDelete, Key: key, Attempts: 1, Outcome: kv.Unknown, WriteID: id, Err: &kv.Error{
+		Code: kv.CodeWrongKind, Outcome: kv.Unknown,
+		Message: "the key has no value now, but it still has a " + strings.ReplaceAll(holds, ", ", " and a ") +
+			"; to delete the whole key, delete it on its own with the option items",
+	}}
+}
+
+func (c *Client) deleteValues(ctx context.Context, key kv.Key, w Write) (Written, error) {
+	if err := w.rejectKeepTTL(opDelete, key); err != nil {
 		return Written{}, err
 	}
 	if !w.needsContext() {
@@ -24,7 +47,7 @@ func (c *Client) Delete(ctx context.Context, key kv.Key, w Write) (Written, erro
 			return done, err
 		}
 	}
-	w, err := c.withContext(ctx, "delete", key, w)
+	w, err := c.withContext(ctx, opDelete, key, w)
 	if IsNotFound(err) && readsFirst && !w.WriteID.IsZero() { // only the cluster knows whether this ID has emptied the key
 		if done, err := c.deleteExisting(ctx, key, w); !isLeftToRead(err) {
 			return done, err
@@ -86,5 +109,5 @@ func isShortfall(err error) bool {
 }
 
 func (c *Client) newDeleteRequest(key kv.Key, w Write) request {
-	return c.newWriteRequest("delete", http.MethodDelete, key, w)
+	return c.newWriteRequest(opDelete, http.MethodDelete, key, w)
 }

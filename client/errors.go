@@ -40,7 +40,7 @@ func (e *Error) Error() string {
 	if e.Attempts > 1 {
 		parts = append(parts, fmt.Sprintf("after %d attempts, the last at %s", e.Attempts, e.Endpoint))
 	}
-	if e.Outcome == kv.Unknown {
+	if e.Outcome == kv.Unknown && CodeOf(e.Err) != kv.CodeWrongKind { // a retry would leave the same collections
 		parts = append(parts, "retry it with write id "+e.WriteID.String())
 	}
 	return strings.Join(parts, "; ")

@@ -63,13 +63,13 @@ type Write struct {
 	// Overwrite replaces all values without reading them first. If W is below a majority, it can miss some.
 	Overwrite bool
 	// TTL is the value's time to live, and must be at least one second. With zero, the value expires only if
-	// its bucket has a TTL. It does not apply to deletes.
+	// its bucket has a TTL, but [Client.Update] keeps an existing key's expiry. It does not apply to deletes.
 	//
 	// On a change to a counter or a collection, TTL atomically sets the expiry of the whole key, and zero
 	// keeps the current expiry. That needs Starling 0.8.
 	TTL time.Duration
-	// KeepTTL makes [Client.Update] keep the key's expiry time, or its lack of one. TTL then applies only to a
-	// new key. It needs Starling 0.7. [Client.Put] and [Client.Delete] reject it, and so does a change to
+	// KeepTTL makes [Client.Update] apply TTL only to a new key, and keep the expiry time of an existing one.
+	// [Client.Put] and [Client.Delete] reject it, and so does a change to
 	// a counter or a collection that has a TTL.
 	KeepTTL bool
 	// WriteID identifies the write across all its attempts. If it is zero, the client generates one. Set it

@@ -216,8 +216,8 @@ func (c *Client) newPutRequest(key kv.Key, v Value, w Write) request {
 // The check for concurrent writes is not a lock. Two concurrent updates may still leave siblings, which the
 // next call of change receives and should merge.
 //
-// The new value has only the content type and metadata that change returns, and the TTL that w sets. To keep
-// the old value's expiry, set [Write.KeepTTL].
+// The new value has only the content type and metadata that change returns. It keeps the key's expiry time, or
+// its lack of one, unless w sets a TTL. To remove an expiry, use [Client.Expire].
 //
 // Update creates a key that has no value, even if another client has just deleted it. With w.IfMatch set to
 // "*", it returns an error that satisfies [IsNotFound] instead. Any other condition in w that the key does not
@@ -248,7 +248,7 @@ func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Va
 		if w.IfNoneMatch == "*" && ifNoneMatch != "*" && !w.Exclusive { // an exclusive write is not possible in every bucket
 			req.query.Set("exclusive", "false")
 		}
-		if w.KeepTTL && len(o.Siblings) > 0 {
+		if (w.KeepTTL || w.TTL == 0) && len(o.Siblings) > 0 {
 			req.query.Del("ttl")
 			req.query.Set("expires", o.formatExpiry())
 		}
@@ -269,9 +269,13 @@ func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write
 	if err := w.rejectKeepTTL(op, key); err != nil || !w.needsContext() {
 		return w, err
 	}
-	s, err := c.Head(ctx, key, w.readOptions())
+	req := newReadRequest("head", http.MethodHead, key, w.readOptions())
+	if op == opDelete && w.IfMatch == "" {
+		req.header.Set("Prefer", "handling=strict") // a key with only collections must not pass for a missing one
+	}
+	res, err := c.do(ctx, req)
 	if err == nil {
-		w.Context = s.Context
+		w.Context = res.header.Get(headerContext)
 		return w, nil
 	}
 	w.Context = ContextOf(err)

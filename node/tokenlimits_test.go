@@ -68,7 +68,7 @@ func TestDerivedTokenLimits(t *testing.T) {
 	if got := doRequest(t, "PUT", u.url+"/kv/b/a1", map[string]string{"Authorization": "Bearer " + u.token}, chunked); got.status != 413 {
 		t.Errorf("a chunked value: got %d %s", got.status, got.body)
 	}
-	for _, query := range []string{"w=1", "%77=all", "r=1", "n=1", "sloppy=true", "sync=false", "ttl=1h", "expires=2001-01-01T00:00:00Z"} {
+	for _, query := range []string{"w=1", "%77=all", "r=1", "n=1", "sloppy=true", "sync=false", "ttl=1h"} {
 		u.expect(403, "PUT", "/kv/b/a1?"+query, "v")
 		u.expect(403, "POST", "/batch?"+query, `{"requests": [{"get": "b/a"}]}`)
 	}
@@ -87,6 +87,26 @@ func TestDerivedTokenLimits(t *testing.T) {
 	got := u.expect(200, "POST", "/batch?w=quorum", `{"requests": [{"put": "b/a4", "value": "v"}]}`)
 	if !strings.Contains(got, `"status":503`) {
 		t.Errorf("a batch has lowered the bucket's w: %s", got)
+	}
+}
+
+func TestTokenWithoutOverridesMayOnlyKeepAnExpiry(t *testing.T) {
+	t.Parallel()
+	backend := newBackend(t, startCluster(t, 1)[0], access.Grant{Role: access.Admin})
+	backend.expect(200, "PUT", "/buckets/b", `{"home": true}`)
+	u, expiry := backend.deriveLimited(`"no_overrides": true`), time.Now().Add(time.Hour).UTC()
+	kept, later := expiry.Format(time.RFC3339Nano), expiry.Add(time.Minute).Format(time.RFC3339Nano)
+	backend.expect(204, "PUT", "/kv/b/a?expires="+kept, "v")
+	u.expect(403, "PUT", "/kv/b/a?overwrite=true&expires="+kept, "v")
+	header := map[string]string{"Authorization": "Bearer " + u.token}
+	header["If-Match"] = doRequest(t, "GET", u.url+"/kv/b/a", header, nil).header.Get("ETag")
+	for _, c := range []struct {
+		expires string
+		status  int
+	}{{"never", 403}, {later, 403}, {kept, 204}, {later, 412}} {
+		if got := doRequest(t, "PUT", u.url+"/kv/b/a?expires="+c.expires, header, strings.NewReader("v")); got.status != c.status {
+			t.Errorf("expires=%s: got %d %s, want %d", c.expires, got.status, got.body, c.status)
+		}
 	}
 }
 

@@ -20,7 +20,7 @@ func TestDeleteKeepsExpiryOfCollections(t *testing.T) {
 		"condition":    {"DELETE", "/kv" + key, "", "set, hash"},
 		"counter":      {"DELETE", "/counter" + key, "", ""},
 		"batch":        {"POST", "/batch", "{" + batch, `"holds":["set","hash"]`},
-		"atomic batch": {"POST", "/batch", `{"atomic": true, ` + batch, ""},
+		"atomic batch": {"POST", "/batch", `{"atomic": true, ` + strings.Replace(batch, "true", `true, "if_match": "*"`, 1), ""},
 	}
 	for _, mode := range []string{`"policy": "siblings"`, `"policy": "lww"`, `"home": true`, `"home": true, "policy": "lww"`} {
 		for _, source := range []string{"key", "never", "value", "bucket"} {

@@ -12,6 +12,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -43,6 +44,10 @@ type Request struct {
 	Meta        []kv.Meta // sorted by name
 	TTL         time.Duration
 }
+
+// deletesKey reports whether r is a delete without a condition. Its sender expects the whole key to be gone, so it fails like a false
+// condition if the key has a collection, which a batch cannot remove.
+func (r *Request) deletesKey() bool { return r.Verb == Delete && r.Condition.IsZero() }
 
 // Batch holds 1 to [coordinator.MaxOps] requests.
 type Batch struct {
@@ -127,11 +132,18 @@ func (r *Request) checkBucket(c *coordinator.Coordinator, o coordinator.Options)
 // interpretReply returns nil if the reply says that the writes in body are stored.
 func (b *Batch) interpretReply(body, reply []byte) error {
 	failed, ok := decodeVerdict(body, reply, len(b.Requests))
+	incomplete := slices.DeleteFunc(slices.Clone(failed), func(i int) bool { return !ok || !b.Requests[i].deletesKey() })
 	switch {
 	case !ok:
 		return &kv.Error{
 			Code: kv.CodeWriteIDReused, Outcome: kv.NotApplied,
 			Message: "the write id was already used for another request: use a new id for a new batch",
+		}
+	case len(incomplete) > 0:
+		return &kv.Error{
+			Code: kv.CodeWrongKind, Outcome: kv.NotApplied, Requests: incomplete,
+			Message: fmt.Sprintf("%v has a set, hash or other collection, which a batch cannot delete, so nothing was written: "+
+				"delete the key on its own with the option items, or add if_match to delete only its value", b.Requests[incomplete[0]].Key),
 		}
 	case len(failed) > 0:
 		return &kv.Error{

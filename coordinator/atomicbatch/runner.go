@@ -121,7 +121,8 @@ func (c *commit) writeKeys(ctx context.Context, requests []Request, body []byte)
 		if err != nil {
 			return nil, err
 		}
-		if r.Condition.DescribeFailure(got.ETag, len(got.Values) > 0) != "" {
+		isIncomplete := r.deletesKey() && slices.ContainsFunc(state.Kinds, isCollection)
+		if isIncomplete || r.Condition.DescribeFailure(got.ETag, len(got.Values) > 0) != "" {
 			failed = append(failed, i)
 		}
 		if r.Verb != Check {
@@ -137,6 +138,8 @@ func (c *commit) writeKeys(ctx context.Context, requests []Request, body []byte)
 	}
 	return encodeVerdict(body, failed), nil
 }
+
+func isCollection(kind kv.ItemKind) bool { return slices.Contains(kv.CollectionKinds(), kind) }
 
 // keepExpiry returns op, and what lets the key's collections keep the expiry end. Only a value without a TTL removes that.
 func keepExpiry(op kv.Op, end int64, state *coordinator.KeyState) []kv.Op {

@@ -6,7 +6,7 @@ from typing import Any, ClassVar
 
 from ._clock import Clock
 from ._encoding import check_conditions, drop_none, encode_text, format_duration, format_path
-from ._errors import StarlingError, parse_error
+from ._errors import StarlingError, parse_error, report_remainder
 from ._options import BatchOptions, Duration, WriteOptions
 from ._runners import Steps
 from ._transport import Call, Reply, Transport, back_off
@@ -54,7 +54,10 @@ class _Change(_Conditional):
 
 
 class Delete(_Change):
-    """Deletes a key's values in a batch. It needs context or overwrite, or if_match in a linearizable bucket."""
+    """Deletes a key's values in a batch. It needs context or overwrite, or if_match in a linearizable bucket.
+
+    Without context or if_match, it fails with the code "wrong_kind" if the key has a collection, which a batch cannot delete.
+    """
 
     _op = "delete"
 
@@ -82,6 +85,8 @@ class Result(Entry):
 
     sibling_count: int = 0
     error: StarlingError | None = None
+    holds: tuple[str, ...] = ()
+    """The types of the collections that a delete has left, such as "set"."""
 
 
 class _Slot:
@@ -178,4 +183,9 @@ def _parse_result(request: _Request, answer: dict[str, Any]) -> Result:
     entry, is_read = parse_entry(request.key, answer), isinstance(request, Get)
     if "error" in answer and not (is_read and answer["status"] == 404):
         return Result(**vars(entry), error=parse_error(answer["status"], answer["error"], not is_read))
-    return Result(**vars(entry), sibling_count=answer.get("sibling_count", 1 if isinstance(request, Put) else len(entry.siblings)))
+    holds = tuple(answer.get("holds", ()))
+    deletes_key = isinstance(request, Delete) and not request.context and request.if_match is ...
+    return Result(
+        **vars(entry), sibling_count=answer.get("sibling_count", 1 if isinstance(request, Put) else len(entry.siblings)),
+        error=report_remainder(holds) if holds and deletes_key else None, holds=holds,
+    )

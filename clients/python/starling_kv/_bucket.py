@@ -4,7 +4,7 @@ from typing import Any, Unpack
 
 from ._datatypes import Counter, Hash, Set, SortedSet
 from ._encoding import check_conditions, decode_name, format_duration, format_path, parse_time, to_bytes
-from ._errors import StarlingError
+from ._errors import StarlingError, report_remainder
 from ._feed import Watcher
 from ._handles import Handle, R, iteration, operation
 from ._options import DeleteOptions, Duration, GetOptions, ListOptions, PutOptions, RequestOptions, UpdateOptions, WriteOptions
@@ -66,9 +66,19 @@ class BaseBucket(Handle[R]):
 
     @operation
     def delete(self, key: str, **options: Unpack[DeleteOptions]) -> Steps[Written]:
-        """Delete the values that the context covers. Without one, delete all values, which is atomic in a linearizable bucket."""
+        """Delete the values that the context covers. Without one, delete all values, which is atomic in a linearizable bucket.
+
+        Only items=True also deletes the key's collections. If one remains, this fails with the code "wrong_kind", although the values
+        are gone. A delete with context or if_match is meant only for values, and just reports collections in its result.
+        """
         if options.get("context") == _ALL_VALUES:
             del options["context"]
+        done = yield from self._delete(key, options)
+        if done.holds and not ("context" in options or "if_match" in options):
+            raise report_remainder(done.holds, done.write_id, _ALL_VALUES)
+        return done
+
+    def _delete(self, key: str, options: DeleteOptions) -> Steps[Written]:
         if options.get("items"):
             options.setdefault("timeout", LONG_TIMEOUT)
         elif not ("context" in options or options.get("overwrite")):
@@ -86,12 +96,12 @@ class BaseBucket(Handle[R]):
         """Read a key, and replace its siblings with the result of change. If another client wrote in between, start again.
 
         Unless the bucket is linearizable, concurrent updates can still leave siblings, which the next call of change should merge.
-        The new value has only the content type and metadata that change returns. It loses the old TTL, unless keep_ttl is set.
+        The new value has only the content type and metadata that change returns. It keeps the key's expiry, unless ttl is set.
         With if_match="*", it fails instead of creating a key.
         """
         check_conditions(options)
         if_match, if_none_match = options.pop("if_match", None), options.pop("if_none_match", None)
-        keep_ttl, rounds = options.pop("keep_ttl", False), 0
+        keep_ttl, rounds = options.pop("keep_ttl", options.get("ttl") is None), 0
         while True:
             rounds += 1
             entry = parse_read(key, (yield from self._read_before_write(key, options)))
@@ -177,13 +187,13 @@ class BaseBucket(Handle[R]):
     def _read(self, key: str, options: Mapping[str, Any]) -> Steps[Reply]:
         return self._transport.fetch_key(self.name, key, options)
 
-    def _read_before_write(self, key: str, options: Mapping[str, Any], if_none_match: str | None = None) -> Steps[Reply]:
+    def _read_before_write(self, key: str, options: Mapping[str, Any], if_none_match: str | None = None, **extra: str) -> Steps[Reply]:
         """With if_none_match="*", the response has no body. Unlike with HEAD, errors still have theirs."""
         read = {name: options[name] for name in ("n", "r", "sloppy", "timeout") if name in options}
         if options.get("w") == "local_quorum":
             read.setdefault("r", "local_quorum")  # A write that needs only its own zone must not wait for a read of the others.
         try:
-            return (yield from self._read(key, {**read, "if_none_match": if_none_match}))
+            return (yield from self._read(key, {**read, **extra, "if_none_match": if_none_match}))
         except StarlingError as error:
             error.outcome = "not_applied"
             raise
@@ -196,7 +206,8 @@ class BaseBucket(Handle[R]):
             return (yield from self._write(key, None, options))
         if not reads_first and (done := (yield from self._delete_existing(key, options))):
             return done
-        reply = yield from self._read_before_write(key, options, "*")
+        strict = {} if "if_match" in options else {"prefer": "handling=strict"}  # A key with only collections is not a missing one.
+        reply = yield from self._read_before_write(key, options, "*", **strict)
         context = reply.headers.get(CONTEXT)
         if reply.status != 404 or "if_match" in options:
             return (yield from self._write(key, None, {**options, "context": context}))
@@ -238,7 +249,8 @@ class BaseBucket(Handle[R]):
         if reply.status != 204:  # A misconfigured proxy may respond with 200 to everything.
             raise reply.reject(f"has status {reply.status} instead of 204")
         count = int(reply.headers.get("x-starling-siblings", 1 if value else 0))
-        return Written(reply.headers.get(CONTEXT), reply.etag, count, call.write_id)
+        holds = tuple(reply.headers.get_list("x-starling-holds", split_commas=True))
+        return Written(reply.headers.get(CONTEXT), reply.etag, count, call.write_id, holds)
 
 
 def _has_etag(options: Mapping[str, Any]) -> bool:

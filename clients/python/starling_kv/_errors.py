@@ -1,3 +1,4 @@
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -43,3 +44,9 @@ def parse_error(status: int, body: dict[str, Any], is_write: bool) -> StarlingEr
     if error.code == "no_route":
         error.message += " (this client needs Starling 0.5 or later)"
     return error
+
+
+def report_remainder(holds: Sequence[str], write_id: str | None = None, context: str | None = None) -> StarlingError:
+    """Return the error for a delete that has removed a key's values, but has left these types of collections."""
+    message = f"the key has no value now, but it still has a {' and a '.join(holds)}: to delete the whole key, call delete with items=True"
+    return StarlingError("wrong_kind", message, outcome="unknown", write_id=write_id, context=context, attempts=1)

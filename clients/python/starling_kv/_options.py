@@ -69,7 +69,10 @@ class _Conditions(TypedDict, total=False):
 
 class UpdateOptions(_ValueOptions, _Conditions, total=False):
     keep_ttl: bool
-    """Keeps the key's expiry time, or its lack of one. The option ttl then applies only to a new key. This needs Starling 0.7."""
+    """Keeps the key's expiry time, or its lack of one, so that ttl applies only to a new key. This needs Starling 0.7.
+
+    It is the default unless ttl is set. With False and no ttl, the value expires only if its bucket has a TTL.
+    """
 
 
 class _ReplaceOptions(WriteOptions, _Conditions, total=False):

@@ -41,7 +41,9 @@ _CHUNK_SIZE = 32 * 1024
 _PATH_PROBES = "x%2F..%2Flivez", "%2Flivez"
 _PATH_CHECK_INTERVAL = 60
 _DERIVED_TOKEN_PREFIX = "sd_"
-_HEADER_OPTIONS = {"context": CONTEXT, "if_match": "if-match", "if_none_match": "if-none-match", "write_id": "x-starling-write-id"}
+_HEADER_OPTIONS = {
+    "context": CONTEXT, "if_match": "if-match", "if_none_match": "if-none-match", "write_id": "x-starling-write-id", "prefer": "prefer",
+}
 
 log = logging.getLogger("starling_kv")
 
@@ -161,7 +163,7 @@ class Call:
         body = self.encode_body()
         session_token = (self.session_token or self.session.text) if self.session else None
         headers = {"accept": "application/json", _SESSION: session_token, **self.headers}
-        headers.update({header: self.options.get(name) for name, header in _HEADER_OPTIONS.items()})
+        headers.update({header: self.options[name] for name, header in _HEADER_OPTIONS.items() if name in self.options})
         if token and endpoint.gets_token:
             headers["authorization"] = f"Bearer {token}"
         if self.write_id:

@@ -79,6 +79,8 @@ class Written:
     sibling_count: int
     """The number of values that the key has now. More than one after a put, or any after a delete, indicates a concurrent write."""
     write_id: str | None
+    holds: tuple[str, ...] = ()
+    """The types of the collections that a delete has left, such as "set"."""
 
 
 Storable = str | bytes | Value

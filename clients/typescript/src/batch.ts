@@ -1,5 +1,5 @@
 import { type Duration, encodeText, escapeName, formatDuration } from "./encoding.js";
-import { type ErrorJSON, parseError, StarlingError } from "./errors.js";
+import { type ErrorJSON, parseError, reportRemainder, StarlingError } from "./errors.js";
 import { checkConditions, checkOptions, type Conditions, type GetOptions, type WriteOptions } from "./options.js";
 import { backoffDelay, sleep } from "./time.js";
 import { allowsNewId, type Reply, type Transport } from "./transport.js";
@@ -20,6 +20,8 @@ export type BatchOptions = Omit<GetOptions & WriteOptions, "context" | "writeId"
 /** The result of one request. Only reads have `siblings`. Reading a missing key is not an error. */
 export interface BatchResult extends Entry {
   siblingCount: number;
+  /** The types of the collections that a delete has left. Without `context` or `ifMatch`, the delete then fails with "wrong_kind". */
+  holds?: string[];
   error?: StarlingError;
 }
 
@@ -29,6 +31,7 @@ interface AnswerJSON {
   context?: string;
   etag?: string;
   sibling_count?: number;
+  holds?: string[];
   error?: ErrorJSON;
 }
 
@@ -148,10 +151,12 @@ function encodeRequest(request: AtomicRequest & Conditions & { context?: string;
 function parseResults(reply: Reply, requests: AtomicRequest[]): BatchResult[] {
   const { answers } = reply.json<{ answers?: AnswerJSON[] }>("answers");
   if (answers?.length !== requests.length) throw reply.reject("does not have a result for each request");
-  return answers.map(({ status, values = [], context, etag, sibling_count, error }, i) => {
+  return answers.map(({ status, values = [], context, etag, sibling_count, holds, error }, i) => {
     const { op, key } = requests[i];
     const result = { key, siblings: values.map(parseSibling), context, etag, siblingCount: sibling_count ?? values.length };
     if (error && !(op === "get" && status === 404)) return { ...result, error: parseError(status, error, op !== "get") };
+    const { context: sentContext, ifMatch } = requests[i] as Conditions & { context?: string };
+    if (holds) return { ...result, holds, ...(!sentContext && !ifMatch && { error: reportRemainder(holds) }) };
     return op === "put" ? { ...result, siblingCount: sibling_count ?? 1 } : result;
   });
 }

@@ -1,6 +1,6 @@
 import { Counter, Hash, ItemSet, SortedSet } from "./datatypes.js";
 import { decodeName, type Duration, formatDuration, formatPath, parseTime, type Text, toBytes } from "./encoding.js";
-import { StarlingError } from "./errors.js";
+import { reportRemainder, StarlingError } from "./errors.js";
 import { type FeedPage, followFeed, type WatchEvent, watchKeys, type WatchOptions } from "./feed.js";
 import {
   checkConditions, checkOptions, type DeleteOptions, type GetOptions, type ListOptions, type PutOptions,
@@ -18,6 +18,8 @@ import {
 const MAX_UPDATE_ROUNDS = 16;
 /** The context in the error of a delete that had none. A repetition with undefined would delete nothing. */
 const ALL_VALUES = "*";
+/** With this header, the response to a read has no body. Unlike with HEAD, errors still have theirs. */
+const WITHOUT_BODY = { "if-none-match": "*" };
 
 interface ListingJSON {
   keys: Text[];
@@ -66,18 +68,28 @@ export class Bucket {
     const full = expandValue(value);
     const { blind, exclusive, overwrite, ttl } = options;
     if (!("context" in options || blind || exclusive || overwrite || options.ifNoneMatch === "*" || hasETag(options))) {
-      options = { ...options, context: parseVersion(await this.#readBeforeWrite(key, options, "*")).context };
+      options = { ...options, context: parseVersion(await this.#readBeforeWrite(key, options, WITHOUT_BODY)).context };
     }
     const query = expires ? { exclusive, expires } : { exclusive, ttl: formatDuration(ttl) };
     return this.#write(key, options, { method: "PUT", body: toBytes(full.data), headers: formatValueHeaders(full), query });
   }
 
-  /** Deletes the values that `context` covers. Without one, it deletes all values, which is atomic in a linearizable bucket. */
+  /**
+   * Deletes the values that `context` covers. Without one, it deletes all values, which is atomic in a linearizable bucket.
+   * Only `items` also deletes the key's collections. If one remains, this fails with the code "wrong_kind", although the values
+   * are gone. A delete with `context` or `ifMatch` is meant only for values, and just reports collections in its result.
+   */
   async delete(key: string, options: DeleteOptions = {}): Promise<Written> {
     checkOptions("a delete", options);
     checkConditions(options);
     const { context, ...others } = options;
     if (context === ALL_VALUES) options = others;
+    const done = await this.#delete(key, options);
+    if (!done.holds || "context" in options || options.ifMatch) return done;
+    throw Object.assign(reportRemainder(done.holds), { writeId: done.writeId, context: ALL_VALUES });
+  }
+
+  async #delete(key: string, options: DeleteOptions): Promise<Written> {
     const { items, overwrite } = options;
     if (items) {
       options = { ...options, timeout: options.timeout ?? LONG_TIMEOUT };
@@ -99,7 +111,8 @@ export class Bucket {
       const done = await (ifMatch ? this.#write(key, options, { method: "DELETE" }) : this.#deleteExisting(key, options));
       if (done) return done;
     }
-    const reply = await this.#readBeforeWrite(key, options, "*");
+    // A key with only collections must not pass for a missing one.
+    const reply = await this.#readBeforeWrite(key, options, { ...WITHOUT_BODY, prefer: ifMatch ? undefined : "handling=strict" });
     const { context } = parseVersion(reply);
     if (reply.status !== 404 || ifMatch) return this.#write(key, { ...options, context }, { method: "DELETE" });
     // Only the cluster knows whether an earlier call with this ID has emptied the key.
@@ -135,12 +148,13 @@ export class Bucket {
   /**
    * Reads a key, and replaces its siblings with the result of `change`. If another client wrote in between, it starts again.
    * Unless the bucket is linearizable, concurrent updates can still leave siblings, which the next call of `change` should merge.
-   * The new value has only the content type and metadata that `change` returns. It loses the old TTL, unless `keepTTL` is set.
+   * The new value has only the content type and metadata that `change` returns. It keeps the key's expiry, unless `ttl` is set.
    * With `ifMatch: "*"`, it fails instead of creating a key.
    */
   async update(key: string, change: (siblings: Sibling[]) => Value | Promise<Value>, options: UpdateOptions = {}): Promise<Written> {
     checkOptions("an update", options);
     const { ifMatch, ifNoneMatch, ...rest } = options;
+    const keepTTL = options.keepTTL ?? options.ttl === undefined;
     for (let round = 1; ; round++) {
       const reply = await this.#readBeforeWrite(key, options);
       const { context, etag } = parseVersion(reply);
@@ -149,7 +163,7 @@ export class Bucket {
       if ((ifMatch && !matches(ifMatch)) || matches(ifNoneMatch)) {
         throw new StarlingError("precondition", "the key does not satisfy ifMatch or ifNoneMatch", { status: 412, outcome: "not_applied" });
       }
-      const expires = options.keepTTL && siblings.length > 0 ? formatExpiry(siblings) : undefined;
+      const expires = keepTTL && siblings.length > 0 ? formatExpiry(siblings) : undefined;
       const value = await change(siblings);
       // An exclusive write is not possible in every bucket, so only the caller's own condition asks for one.
       const condition = reply.status === 404 ? { ifNoneMatch: "*", ...(ifNoneMatch !== "*" && { exclusive: false }) } : { ifMatch: etag };
@@ -239,22 +253,21 @@ export class Bucket {
     return new SortedSet(this.#transport, formatPath("zset", this.name, key));
   }
 
-  /** With `ifNoneMatch` set to "*", the response has no body. Unlike with HEAD, errors still have theirs. */
-  async #read(key: string, options: GetOptions, ifNoneMatch?: "*"): Promise<Reply> {
+  async #read(key: string, options: GetOptions, headers?: Request["headers"]): Promise<Reply> {
     const { sloppy, monotonic, exact, context } = options;
     const reply = await this.#transport.send({
       method: "GET", path: formatPath("kv", this.name, key), options, allowMissing: true,
-      query: { sloppy, monotonic, exact }, headers: { [CONTEXT]: context || undefined, "if-none-match": ifNoneMatch },
+      query: { sloppy, monotonic, exact }, headers: { [CONTEXT]: context || undefined, ...headers },
     });
     const isFromNode = reply.status === 404 || reply.headers.has(CONTEXT) || reply.headers.has("x-starling-checksum");
     if (!isFromNode) throw reply.reject("lacks Starling's headers");
     return reply;
   }
 
-  async #readBeforeWrite(key: string, { n, r, w, sloppy, timeout, signal }: UpdateOptions, ifNoneMatch?: "*"): Promise<Reply> {
+  async #readBeforeWrite(key: string, { n, r, w, sloppy, timeout, signal }: UpdateOptions, headers?: Request["headers"]): Promise<Reply> {
     try {
       // A write that needs only its own zone must not wait for a read of the others.
-      return await this.#read(key, { n, r: r ?? (w === "local_quorum" ? w : undefined), sloppy, timeout, signal }, ifNoneMatch);
+      return await this.#read(key, { n, r: r ?? (w === "local_quorum" ? w : undefined), sloppy, timeout, signal }, headers);
     } catch (error) {
       if (error instanceof StarlingError) error.outcome = "not_applied";
       throw error;
@@ -270,7 +283,8 @@ export class Bucket {
     // A captive portal or a misconfigured proxy responds with 200 to everything.
     if (reply.status !== 204) throw reply.reject(`has status ${reply.status} instead of 204`);
     const siblingCount = Number(reply.headers.get("x-starling-siblings") ?? (request.method === "PUT" ? 1 : 0));
-    return { ...parseVersion(reply), siblingCount, writeId: reply.call.writeId ?? "" };
+    const holds = reply.headers.get("x-starling-holds")?.split(", ");
+    return { ...parseVersion(reply), siblingCount, writeId: reply.call.writeId ?? "", ...(holds && { holds }) };
   }
 
   #list(options: ListOptions, include?: "values"): AsyncGenerator<ListingJSON> {

@@ -74,3 +74,10 @@ export function convertNetworkError(url: string, error: unknown): StarlingError 
 export function badRequest(message: string): StarlingError {
   return new StarlingError("bad_request", message, { outcome: "not_applied" });
 }
+
+/** Returns the error for a delete that has removed a key's values, but has left these types of collections. */
+export function reportRemainder(holds: string[]): StarlingError {
+  const message = `the key has no value now, but it still has a ${holds.join(" and a ")}: ` +
+    "to delete the whole key, call delete with items: true";
+  return new StarlingError("wrong_kind", message, { outcome: "unknown", attempts: 1 });
+}

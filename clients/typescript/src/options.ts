@@ -96,7 +96,10 @@ export interface DeleteOptions extends ReplaceOptions {
 }
 
 export interface UpdateOptions extends RequestOptions, Conditions, Pick<PutOptions, "w" | "sync" | "sloppy" | "ttl"> {
-  /** Keeps the key's expiry time, or its lack of one. `ttl` then applies only to a new key. This needs Starling 0.7. */
+  /**
+   * Keeps the key's expiry time, or its lack of one, so that `ttl` applies only to a new key. This needs Starling 0.7.
+   * It is the default unless `ttl` is set. With false and no `ttl`, the value expires only if its bucket has a TTL.
+   */
   keepTTL?: boolean;
 }
 

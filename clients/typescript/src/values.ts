@@ -63,6 +63,8 @@ export interface Written {
   /** The number of values that the key has now. More than one after a put, or any after a delete, indicates a concurrent write. */
   siblingCount: number;
   writeId: string;
+  /** The types of the collections that a delete has left, such as "set". */
+  holds?: string[];
 }
 
 export interface ValueJSON {

@@ -32,7 +32,12 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 		return err
 	}
 	defer x.Leave()
-	result, err := s.readValues(x, &c)
+	var result coordinator.GetResult
+	if string(x.Header.Peek("Prefer")) == preferStrict {
+		result, err = s.readStrictly(x, &c)
+	} else {
+		result, err = s.readValues(x, &c)
+	}
 	if err != nil {
 		return err
 	}

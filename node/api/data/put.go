@@ -34,6 +34,9 @@ func (s *Service) putKey(x *httpd.Exchange) error {
 		return err
 	}
 	defer x.Leave()
+	if err := s.checkKeptExpiry(x, &c, &put); err != nil {
+		return err
+	}
 	done, err := s.writeValue(x, &c, put)
 	if err != nil {
 		return err

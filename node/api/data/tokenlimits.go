@@ -2,10 +2,12 @@ package data
 
 import (
 	"cmp"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 )
 
@@ -31,6 +33,37 @@ func exceedsMajority(property string, byDefault quorum.Count, n int) bool {
 		count = byDefault
 	}
 	return count == quorum.All || count == quorum.EachQuorum || count.Of(n) > quorum.Quorum.Of(n)
+}
+
+// checkKeptExpiry lets a token with no_overrides send the parameter expires only to keep the expiry of the values that If-Match names,
+// as the clients' update does. It copies the stored time into p, so that repeated writes cannot move it.
+func (s *Service) checkKeptExpiry(x *httpd.Exchange, c *call, p *coordinator.Put) error {
+	const tolerance = time.Second // nodes differ slightly in how they convert stored times
+	if !x.Visitor().Limits().NoOverrides || (p.Expires == 0 && !p.NoDefaultTTL) {
+		return nil
+	}
+	if len(c.ifMatch.list) == 0 {
+		return httpd.OverrideForbidden("expires")
+	}
+	g := c.newGet()
+	g.NoValues = true
+	current, err := s.KV.Get(c.ctx, g)
+	if err != nil {
+		return err
+	}
+	stored, exists := findLastToExpire(current.Values).Expires, len(current.Values) > 0
+	switch {
+	case exists && (stored == 0) == p.NoDefaultTTL && max(stored-p.Expires, p.Expires-stored) <= tolerance.Milliseconds():
+		p.Expires = stored
+		return nil
+	case c.ifMatch.matchesTag(current.ETag, exists):
+		return httpd.OverrideForbidden("expires")
+	}
+	changed := &kv.Error{Code: kv.CodePrecondition, Outcome: kv.Unknown, Message: "the key has changed: read it again"}
+	if c.firstAttempt { // otherwise an earlier attempt may have been applied before that change
+		changed.Outcome = kv.NotApplied
+	}
+	return changed
 }
 
 // measureAttributes returns how many bytes a write's attributes add toward a token's max_value. An ordinary content type is

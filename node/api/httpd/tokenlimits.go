@@ -27,8 +27,9 @@ func (x *Exchange) applyTokenLimits() error {
 
 // refuseOverrides returns an error if the query chooses a quorum, the durability or a TTL. It allows r=quorum and w=quorum,
 // which the client libraries need for watches and offline sync. The handlers keep these from lowering a bucket's quorums.
+// They also check the parameter expires, which may repeat the key's current expiry.
 func refuseOverrides(query []byte) error {
-	for _, name := range []string{"r", "w", "sloppy", "sync", "ttl", "expires"} {
+	for _, name := range []string{"r", "w", "sloppy", "sync", "ttl"} {
 		value, found, err := parse.FindParam(query, name)
 		if err != nil {
 			return err

@@ -59,6 +59,8 @@ paths:
         - &conditions [X-Starling-Context, X-Starling-Session, If-Match, If-None-Match]
         - &exact {name: exact, schema: &bool {type: boolean}, description: Makes the read linearizable. Requires a linearizable bucket.}
         - &monotonic {name: monotonic, schema: *bool, description: Guarantees that no later read with the same `r` returns an older state.}
+        - {name: Prefer, in: header, schema: {type: string}, example: handling=strict,
+           description: "With `handling=strict`, a key that has only collections gets 409 instead of 404."}
       responses:
         "200":
           description: The key has one value. It is returned with its stored content type, regardless of `Accept`.
@@ -71,7 +73,7 @@ paths:
           headers: [X-Starling-Context, X-Starling-Session, ETag, X-Starling-Siblings, X-Starling-Advice]
           content: {application/json: {schema: Siblings}, multipart/mixed: {}}
         "304": {description: The key matches `If-None-Match`., headers: [X-Starling-Context, X-Starling-Session, ETag, X-Starling-Expires]}
-      errors: [404, 412, 413, 504]
+      errors: [404, 409, 412, 413, 504]
     put:
       operationId: putValue
       tags: [values]

@@ -138,7 +138,7 @@ func TestKeyCommandsUseEveryFlag(t *testing.T) {
 			t.Fatalf("%v is not repeatable: %v", words, err)
 		}
 		for _, f := range k.Selected().Flags {
-			if slices.Contains([]string{"endpoint", "ca", "token-file", "allow-token-over-http", "secret-file", "attempts", "output", "yes"}, f.Name) {
+			if slices.Contains(strings.Fields("endpoint ca token-file allow-token-over-http secret-file attempts output yes"), f.Name) {
 				continue // these do not describe the request
 			}
 			if arg := sampleFlag(t, parser, words, f); observe(append(words, arg)...) == plain {

@@ -2,6 +2,7 @@ package datacmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"mime"
@@ -316,7 +317,7 @@ type DeleteCmd struct {
 // Help returns the long description that --help prints for the command.
 func (*DeleteCmd) Help() string {
 	return `Unless you give --context, the command deletes all values, including siblings. That is atomic
-in a bucket with --home.
+in a bucket with --home. Without --items, it fails if a collection remains under the key.
 
 Examples:
   starling delete carts/ann
@@ -352,6 +353,10 @@ func (c *DeleteCmd) Run(ctx context.Context, env *base.Env) error {
 	done, err := runInSession(cl, c.Session, func(s valueClient) (client.Written, error) { return s.Delete(traced, key, write) })
 	traces := collector.reportTraces(ctx, env, c.OutputFlags, err)
 	remedy := "starling delete --items " + base.QuoteKey(key) + " deletes the key with its collections"
+	if left, ok := errors.AsType[*kv.Error](err); ok && left.Code == kv.CodeWrongKind {
+		problem, _, _ := strings.Cut(left.Message, ";") // the rest names the libraries' option
+		return fmt.Errorf("delete %s: %s: %s", key, problem, remedy)
+	}
 	if err != nil {
 		return addCollectionHint(ctx, cl, key, err, func(string) string { return remedy })
 	}
