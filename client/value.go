@@ -244,15 +244,7 @@ func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Va
 		if err != nil {
 			return Written{}, err
 		}
-		req := c.newPutRequest(key, v, w)
-		if w.IfNoneMatch == "*" && ifNoneMatch != "*" && !w.Exclusive { // an exclusive write is not possible in every bucket
-			req.query.Set("exclusive", "false")
-		}
-		if (w.KeepTTL || w.TTL == 0) && len(o.Siblings) > 0 {
-			req.query.Del("ttl")
-			req.query.Set("expires", o.formatExpiry())
-		}
-		done, err := c.sendWrite(ctx, req)
+		done, err := c.sendWrite(ctx, c.newUpdateRequest(key, o, v, w, ifNoneMatch == "*"))
 		if CodeOf(err) != kv.CodePrecondition || OutcomeOf(err) != kv.NotApplied || round == maxUpdateRounds {
 			return done, err
 		}
@@ -260,6 +252,20 @@ func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Va
 			return Written{}, &Error{Op: "put", Key: key, Outcome: kv.NotApplied, Err: err}
 		}
 	}
+}
+
+// newUpdateRequest builds the put that replaces old with v. If the key has no value, the put is exclusive only if the caller
+// of [Client.Update] has asked for that, because some buckets refuse exclusive writes.
+func (c *Client) newUpdateRequest(key kv.Key, old Object, v Value, w Write, mustCreate bool) request {
+	req := c.newPutRequest(key, v, w)
+	if w.IfNoneMatch == "*" && !mustCreate && !w.Exclusive {
+		req.query.Set("exclusive", "false")
+	}
+	if (w.KeepTTL || w.TTL == 0) && len(old.Siblings) > 0 {
+		req.query.Del("ttl")
+		req.query.Set("expires", old.formatExpiry())
+	}
+	return req
 }
 
 // withContext returns w with a causal context, which it reads from the cluster if w needs one. If the key has
