@@ -103,8 +103,8 @@ func backUpAndRestore(c *clustertest.Cluster, keys int) (out string, values map[
 	c.T.Helper()
 	repository := filepath.Join(c.T.TempDir(), "backups")
 	out, err := c.CLI(c.Endpoints()[0], "backup", "create", repository)
-	if err != nil {
-		c.T.Fatalf("backup create: %v: %s", err, out)
+	if (err != nil) != strings.Contains(out, inconsistentWarning) {
+		c.T.Fatalf("a backup must fail if and only if it is incomplete: %v: %s", err, out)
 	}
 	target := clustertest.New(c.T, 1, 1).StartFounders("--partitions=16")[0]
 	defer target.Kill()

@@ -124,7 +124,7 @@ func (t *tester) discardQuarantine(ctx context.Context, leaving *host, change *s
 	}
 	t.logf("%6.1fs    discarding the quarantined records of %s", t.now().Seconds(), leaving.name)
 	args := []string{"quarantine", "discard", "--all", "--node=" + leaving.name, "--yes", "--endpoint=" + leaving.url}
-	if _, err := t.runCommand(ctx, changeRequestTimeout, args...); err != nil {
+	if err := t.runCommand(ctx, changeRequestTimeout, args...); err != nil {
 		t.logf("%6.1fs    %v", t.now().Seconds(), err)
 	}
 }

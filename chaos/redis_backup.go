@@ -61,17 +61,17 @@ func (l *redisWorkload) checkBackup(ctx context.Context) time.Duration {
 		return 0
 	}
 	span := history.Span{Start: l.t.now()}
-	warnings, err := l.t.runBackupCommand(ctx, backupTimeout, "create", endpoints...)
+	err := l.t.runBackupCommand(ctx, backupTimeout, "create", endpoints...)
 	span.End = l.t.now()
 	switch {
-	case err != nil: // not a violation: a fault can make a backup fail, and the command has reported the failure
-		l.backups.failed, l.backups.lastFailure = l.backups.failed+1, err
-		l.t.logf("%6.1fs    %v", span.End.Seconds(), err)
-		return 0
-	case strings.Contains(warnings, inconsistentWarning):
+	case err != nil && strings.Contains(err.Error(), inconsistentWarning):
 		l.backups.warned++
 		l.t.logf("%6.1fs    the backup from %.1fs is not checked, because it reports that a fault prevented a consistent snapshot",
 			span.End.Seconds(), span.Start.Seconds())
+		return 0
+	case err != nil: // not a violation: a fault can make a backup fail, and the command has reported the failure
+		l.backups.failed, l.backups.lastFailure = l.backups.failed+1, err
+		l.t.logf("%6.1fs    %v", span.End.Seconds(), err)
 		return 0
 	}
 	if err := l.readRestored(ctx, span); err != nil {
@@ -91,8 +91,7 @@ func (l *redisWorkload) readRestored(ctx context.Context, backup history.Span) (
 	}
 	defer func() { err = errors.Join(err, stop()) }()
 	err = retry(ctx, func() error { // on a busy machine the restore may time out; the next attempt resumes it
-		_, err := l.t.runBackupCommand(ctx, restoreTimeout, "restore", h.url)
-		return err
+		return l.t.runBackupCommand(ctx, restoreTimeout, "restore", h.url)
 	})
 	if err != nil {
 		return err
@@ -122,13 +121,13 @@ func (o *redisObject) existedDuring(backup history.Span) bool {
 	return o.setup == nil && o.setupAt < backup.Start && len(o.history) > 0 && o.history[0].Begin < backup.End
 }
 
-// runBackupCommand runs starling backup on the run's repository, and returns the command's warnings.
-func (t *tester) runBackupCommand(ctx context.Context, timeout time.Duration, verb string, endpoints ...string) (string, error) {
+// runBackupCommand runs starling backup on the run's repository.
+func (t *tester) runBackupCommand(ctx context.Context, timeout time.Duration, verb string, endpoints ...string) error {
 	return t.runCommand(ctx, timeout, "backup", verb, filepath.Join(t.Dir, "backups"), "--endpoint="+strings.Join(endpoints, ","))
 }
 
-// runCommand runs a command of starling whose name has two words, and returns its warnings.
-func (t *tester) runCommand(ctx context.Context, timeout time.Duration, args ...string) (string, error) {
+// runCommand runs a command of starling whose name has two words.
+func (t *tester) runCommand(ctx context.Context, timeout time.Duration, args ...string) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, t.Program, args...) //nolint:gosec // our own program
@@ -136,9 +135,9 @@ func (t *tester) runCommand(ctx context.Context, timeout time.Duration, args ...
 	cmd.Stderr, cmd.Env = &stderr, append(slices.Clone(t.Env), "NO_PROXY=*") // an HTTP proxy could not reach the run's nodes
 	rig.KillWithParent(cmd)
 	if err := cmd.Run(); err != nil {
-		return "", fmt.Errorf("%s %s: %w: %s", args[0], args[1], cmp.Or(ctx.Err(), err), strings.Join(strings.Fields(stderr.String()), " "))
+		return fmt.Errorf("%s %s: %w: %s", args[0], args[1], cmp.Or(ctx.Err(), err), strings.Join(strings.Fields(stderr.String()), " "))
 	}
-	return stderr.String(), nil
+	return nil
 }
 
 // startRestoreTarget starts an empty single-node cluster that no fault affects, and waits until it is ready.

@@ -106,14 +106,19 @@ func checkRecordedPoints(s *clustertest.Cluster) {
 	if !hasOutdatedValue(s) {
 		s.T.Fatal("the follower's latest backup does not precede the sample data: record the archive again")
 	}
-	mustRun(s, clustertest.Binary, "backup", "verify", repository, "--at=latest")
-	site.runCommand("backup restore --at=latest " + repository)
+	mustRun(s, clustertest.Binary, "backup", "verify", repository)
+	site.runCommand("backup restore " + repository)
 	checkRecordedData(s, site.nodes[0])
 }
 
 // hasOutdatedValue reports whether the follower's latest backup has a value that [writeSampleData] deletes.
 func hasOutdatedValue(s *clustertest.Cluster) bool {
-	out, err := s.Run(clustertest.Binary, "backup", "get", s.DataDir(pointsDir), "plain/deleted")
+	manifests, _ := filepath.Glob(filepath.Join(s.DataDir(pointsDir), "backups", "*_*"))
+	if len(manifests) == 0 {
+		return false
+	}
+	id, _, _ := strings.Cut(filepath.Base(manifests[len(manifests)-1]), "_")
+	out, err := s.Run(clustertest.Binary, "backup", "get", s.DataDir(pointsDir), "plain/deleted", "--at="+id)
 	return err == nil && strings.Contains(out, "outdated")
 }
 

@@ -19,14 +19,10 @@
 {{- fail "backup.credentialsSecretName and backup.caSecretName apply only to S3: remove them, or set backup.repository to s3://BUCKET/PREFIX" }}
 {{- end }}
 {{- $create := list "backup" "create" $backup.repository (printf "--endpoint=%s:8701" $name) "--secret-file=/run/starling/secret" }}
-{{- $create = append $create "--require-complete" }}
 {{- if $backup.withTokens }}
 {{- $create = append $create "--with-tokens" }}
 {{- end }}
 {{- $steps := list $create (list "backup" "verify" $backup.repository) }}
-{{- if $backup.follow }}
-{{- $steps = append $steps (list "backup" "verify" $backup.repository "--at=latest") }}
-{{- end }}
 {{- if $backup.keep }}
 {{- $prune := list "backup" "prune" $backup.repository (printf "--keep=%d" (int $backup.keep)) }}
 {{- if $backup.follow }}
@@ -91,7 +87,7 @@ spec:
     spec:
       {{- include "starling.backupPod" . | nindent 6 }}
       containers:
-        {{- $follow := concat (list "backup" "follow") (without (slice $create 2) "--require-complete") }}
+        {{- $follow := concat (list "backup" "follow") (slice $create 2) }}
         {{- include "starling.backupContainer" (list . $follow) | nindent 8 }}
 {{- end }}
 {{- end }}
@@ -130,7 +126,7 @@ volumes:
 {{- $root := first . }}
 {{- $args := last . }}
 {{- $backup := $root.Values.backup -}}
-- name: {{ index $args 1 }}{{ if has "--at=latest" $args }}-latest{{ end }}
+- name: {{ index $args 1 }}
   image: {{ $root.Values.image | quote }}
   imagePullPolicy: {{ $root.Values.imagePullPolicy }}
   args: {{ toJson $args }}

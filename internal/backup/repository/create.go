@@ -390,7 +390,7 @@ func (r *spanReader) canReuseSpan(ctx context.Context, summaries []backup.Summar
 	if !r.span.IsCounted(r.Time) || slices.ContainsFunc(summaries, mayDiffer) {
 		return false, nil
 	}
-	return r.isSpanIntact(ctx, r.span)
+	return r.hasSpanFiles(ctx, r.span, r.packs)
 }
 
 // startUpdate loads the entries of the last backup that the new one can reuse.

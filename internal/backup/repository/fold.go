@@ -87,7 +87,7 @@ func (f *fold) divideSpans(ctx context.Context) error {
 }
 
 func (s segmentFile) explainError(err error) error {
-	return fmt.Errorf("read the restore point of %s: %w", s.ended.Format(time.RFC3339Nano), err)
+	return fileError{fmt.Errorf("read the restore point of %s: %w", s.ended.Format(time.RFC3339Nano), err), s.File}
 }
 
 func (s segmentFile) checkPredecessor(content *backup.Segment, previous backup.Link) error {

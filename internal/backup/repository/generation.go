@@ -148,13 +148,13 @@ func (l packListing) lacksPack(p backup.Pack) bool {
 	return l != nil && (!found || uint64(size) != p.Bytes)
 }
 
-// isSpanIntact reports whether a span's index is readable, and all its packs are listed.
-func (b *creation) isSpanIntact(ctx context.Context, s backup.Span) (bool, error) {
-	if b.packs == nil {
+// hasSpanFiles reports whether a span's index is readable, and all its packs are listed.
+func (v *Repository) hasSpanFiles(ctx context.Context, s backup.Span, packs packListing) (bool, error) {
+	if packs == nil {
 		return true, nil
 	}
 	isIntact := true
-	err := b.scanIndex(ctx, s, func(p backup.Pack) { isIntact = isIntact && !b.packs.lacksPack(p) }, func(backup.Entry) {})
+	err := v.scanIndex(ctx, s, func(p backup.Pack) { isIntact = isIntact && !packs.lacksPack(p) }, func(backup.Entry) {})
 	if IsLost(err) {
 		return false, nil
 	}

@@ -35,6 +35,7 @@ type History struct {
 	Backups []ListEntry // oldest first
 
 	chains map[string][]segmentFile
+	marks  damageMarks
 }
 
 // LoadHistory lists the backups and the segments.
@@ -43,7 +44,7 @@ func (v *Repository) LoadHistory(ctx context.Context) (h History, err error) {
 	if h.chains, err = v.listSegments(ctx, ""); err != nil {
 		return h, err
 	}
-	if h.Backups, err = v.List(ctx); err != nil {
+	if h.Backups, h.marks, err = v.listWithMarks(ctx); err != nil {
 		return h, err
 	}
 	return h, v.loadReadTimes(ctx, h, EndOfTime)
@@ -293,15 +294,18 @@ func (h History) ListPeriods() (periods []Period) {
 	return periods
 }
 
-// listChainPoints returns the restore point of each usable segment, ordered by their ends.
+// listChainPoints returns the restore point of each usable segment, ordered by their ends. It omits those with known damage.
 func (h History) listChainPoints() (points []Point) {
 	listed := make(map[string]uint64) // by chain, the number of the last segment in points
 	for _, b := range h.Backups {
-		if b.Err != nil {
+		if b.Err != nil || b.IsDamaged {
 			continue
 		}
 		segments := h.findSuccessors(b.Manifest)
 		for i, s := range segments {
+			if h.marks.hasFile(s.File) {
+				break
+			}
 			if s.Number > listed[s.Chain] {
 				points, listed[s.Chain] = append(points, newPoint(b, segments[:i+1])), s.Number
 			}

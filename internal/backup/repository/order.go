@@ -46,14 +46,6 @@ func (v *Repository) ChooseStart(ctx context.Context, now func() time.Time) (tim
 	return start, err
 }
 
-// HasPointAfter reports whether a follower has stored more recent data than the backup m has.
-func (v *Repository) HasPointAfter(ctx context.Context, m *backup.Manifest) (bool, error) {
-	ends, err := v.listRecentEnds(ctx)
-	return slices.ContainsFunc(ends, func(p Position) bool {
-		return p.Link.Number > 0 && (p.Oldest.After(m.Time) || p.Ended.After(cmp.Or(m.Ended, m.Time)))
-	}), err
-}
-
 // HasFollowerSince reports whether a follower has stored a restore point after the given time.
 func (v *Repository) HasFollowerSince(ctx context.Context, since time.Time) (bool, error) {
 	ends, err := v.listRecentEnds(ctx)

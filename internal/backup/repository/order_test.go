@@ -205,18 +205,6 @@ func TestLatestAcceptsLongBackup(t *testing.T) {
 	})
 }
 
-func TestHasPointAfter(t *testing.T) {
-	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
-		m := f.createNow(incrementally)
-		for _, want := range []bool{false, true} {
-			if got, err := f.repo.HasPointAfter(t.Context(), m); got != want || err != nil {
-				t.Errorf("got %v, %v, want %v", got, err, want)
-			}
-			f.awaitPoint()
-		}
-	})
-}
-
 func TestPruneWithFastClockKeepsRunningChain(t *testing.T) {
 	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 		f.awaitPoint()

@@ -31,8 +31,11 @@ func (v *Repository) PreviewPrune(ctx context.Context, r Retention, now time.Tim
 	return out, err
 }
 
-// keepingBackend is a [Backend] that ignores removals.
+// keepingBackend is a [Backend] that ignores changes.
 type keepingBackend struct{ Backend }
+
+// Put implements [Backend].
+func (keepingBackend) Put(context.Context, string, []byte) error { return nil }
 
 // Remove implements [Backend].
 func (keepingBackend) Remove(context.Context, string) error { return nil }

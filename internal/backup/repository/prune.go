@@ -17,7 +17,7 @@ type PruneResult struct {
 	Backups []string `json:"backups"`
 	Files   int      `json:"files"`
 	Bytes   uint64   `json:"bytes"`
-	// Spared lists the backups that were kept only because all later ones may lack data.
+	// Spared lists the backups that were kept only because all later ones are damaged or may lack data.
 	Spared []string `json:"spared,omitempty"`
 	// Versioned means that the store keeps the removed files as noncurrent versions, so that no space was freed.
 	Versioned bool `json:"versioned,omitempty"`
@@ -29,7 +29,8 @@ type PruneResult struct {
 const orphanAge = 24 * time.Hour
 
 // Prune removes the backups and restore points that r does not retain, and the files that only they needed. It never removes
-// the newest complete backup, the latest restore point, or the backup on which a running follower builds.
+// the newest complete backup without known damage, the latest restore point, or the backup on which a running follower builds.
+// If all complete backups are damaged, it removes nothing.
 //
 // If a retained backup is damaged, the packs that it needs are unknown. Prune then keeps all indexes and packs, removes the rest, and
 // returns its result together with an error that wraps [ErrPartlyPruned].
@@ -46,14 +47,17 @@ func (v *Repository) Prune(ctx context.Context, r Retention, now time.Time) (out
 	isRemoved := func(b ListEntry) bool { return !keep[b.File] }
 	retained := slices.DeleteFunc(slices.Clone(h.Backups), isRemoved)
 	needed, old := make(map[string]bool), make(map[string]bool)
-	spared, damaged, err := v.markKept(ctx, h.Backups, keep, needed)
+	if out.Spared, err = v.spareIntact(ctx, h.Backups, keep); err != nil {
+		return out, err
+	}
+	kept := slices.DeleteFunc(slices.Clone(h.Backups), isRemoved)
+	damaged, err := v.markKept(ctx, kept, needed)
 	if err != nil {
 		return out, err
 	}
-	if err := v.markInterrupted(ctx, slices.DeleteFunc(slices.Clone(h.Backups), isRemoved), needed); err != nil {
+	if err := v.markInterrupted(ctx, kept, needed); err != nil {
 		return out, err
 	}
-	out.Spared = spared
 	removed := slices.DeleteFunc(slices.Clone(h.Backups), func(b ListEntry) bool { return keep[b.File] })
 	if out.Backups, err = v.removeManifests(ctx, removed, old); err != nil { // first, so that no listed backup ever lacks a file
 		return out, err
@@ -67,7 +71,7 @@ func (v *Repository) Prune(ctx context.Context, r Retention, now time.Time) (out
 	if !slices.ContainsFunc(retained, func(b ListEntry) bool { return b.Err != nil }) { // an unreadable one may be the base of any chain
 		files = append(files, h.selectExpired(retained, changes, r, now)...)
 	}
-	err = v.removeFiles(ctx, files, &out)
+	err = v.removeFiles(ctx, append(files, h.marks.listMarksOf(files)...), &out)
 	if store, ok := v.Backend.(*Bucket); ok {
 		out.Versioned = store.isVersioned.Load()
 	}
@@ -89,33 +93,17 @@ func (v *Repository) explainDamage(damaged []ListEntry) error {
 		"backups expire, or delete these files from %v: %s", ErrPartlyPruned, damaged[0].ID, damaged[0].Err, v, strings.Join(names, " "))
 }
 
-// markKept adds the files of the backups in the set keep to the set needed. It extends keep as [spareComplete] does, for which a
-// damaged backup does not count as complete. It returns the IDs of the added backups, and the kept ones that are damaged.
-func (v *Repository) markKept(
-	ctx context.Context, all []ListEntry, keep, needed map[string]bool,
-) (spared []string, damaged []ListEntry, err error) {
-	for {
-		spared = append(spared, spareComplete(all, keep)...)
-		var intact []ListEntry
-		for _, b := range all {
-			if !keep[b.File] {
-				intact = append(intact, b)
-				continue
-			}
-			switch b.Err = errors.Join(b.Err, v.markFiles(ctx, b.Manifest, needed)); {
-			case b.Err == nil:
-				intact = append(intact, b)
-			case IsLost(b.Err):
-				damaged = append(damaged, b)
-			default:
-				return nil, nil, fmt.Errorf("cannot determine the files of backup %s, which must be kept: %w", b.ID, b.Err)
-			}
+// markKept adds the files of the kept backups to the set needed. It returns the backups whose files are not all known.
+func (v *Repository) markKept(ctx context.Context, kept []ListEntry, needed map[string]bool) (damaged []ListEntry, err error) {
+	for _, b := range kept {
+		switch b.Err = errors.Join(b.Err, v.markFiles(ctx, b.Manifest, needed)); {
+		case IsLost(b.Err):
+			damaged = append(damaged, b)
+		case b.Err != nil:
+			return nil, fmt.Errorf("cannot determine the files of backup %s, which must be kept: %w", b.ID, b.Err)
 		}
-		if len(intact) == len(all) {
-			return spared, damaged, nil
-		}
-		all = intact
 	}
+	return damaged, nil
 }
 
 // removeManifests removes backups from the list, adds their other files to the set old, and returns their IDs.
@@ -131,7 +119,9 @@ func (v *Repository) removeManifests(ctx context.Context, removed []ListEntry, o
 		if err := v.Remove(ctx, s.File); err != nil {
 			return ids, err
 		}
-		ids = append(ids, s.ID)
+		if ids = append(ids, s.ID); s.IsDamaged {
+			_ = v.Remove(ctx, formatMarkName(s.File)) // a mark without its backup has no effect
+		}
 	}
 	return ids, nil
 }
@@ -154,18 +144,68 @@ func (v *Repository) listUnneeded(ctx context.Context, needed, old map[string]bo
 	}), nil
 }
 
-// spareComplete adds the further backups that must stay to keep, and returns their IDs.
-// These are the newest complete backup, and the newest one that also read every replica. Only the latter is sure to have
-// the writes that were made with n=1 or w=1.
-func spareComplete(all []ListEntry, keep map[string]bool) (ids []string) {
-	complete := FindLast(all, (*backup.Manifest).IsComplete)
-	allRead := FindLast(all, func(m *backup.Manifest) bool { return m.IsComplete() && len(m.Unreachable) == 0 })
+var errAllDamaged = errors.New("nothing was removed, because every complete backup is damaged: " +
+	"run starling backup create --full, and then prune again")
+
+// spareIntact adds the further backups that must stay to keep, and returns their IDs.
+// These are the newest complete backup without known damage, and the newest such backup that also read every replica. Only the
+// latter is sure to have the writes that were made with n=1 or w=1.
+func (v *Repository) spareIntact(ctx context.Context, all []ListEntry, keep map[string]bool) (ids []string, _ error) {
+	complete, err := v.findIntact(ctx, all, nil)
+	if err != nil {
+		return nil, err
+	}
+	if complete < 0 && slices.ContainsFunc(all, func(b ListEntry) bool { return b.IsDamaged || IsLost(b.Err) }) {
+		return nil, errAllDamaged
+	}
+	allRead := complete
+	if complete >= 0 && len(all[complete].Unreachable) > 0 {
+		if allRead, err = v.findIntact(ctx, all, func(m *backup.Manifest) bool { return len(m.Unreachable) == 0 }); err != nil {
+			return nil, err
+		}
+	}
 	for i, s := range all {
 		if !keep[s.File] && (i == complete || i == allRead) {
 			keep[s.File], ids = true, append(ids, s.ID)
 		}
 	}
-	return ids
+	return ids, nil
+}
+
+// findIntact is like [FindLastIntact], but verifies a backup that is in doubt, and marks the damage that it finds.
+func (v *Repository) findIntact(ctx context.Context, all []ListEntry, match func(*backup.Manifest) bool) (int, error) {
+	for {
+		i := FindLastIntact(all, match)
+		if i < 0 {
+			return i, nil
+		}
+		if isInDoubt, err := v.isInDoubt(ctx, all[i].Manifest); err != nil || !isInDoubt {
+			return i, err
+		}
+		lost, err := v.Verify(ctx, all[i].Manifest, func(int) {})
+		if err != nil || len(lost) == 0 {
+			return i, err
+		}
+		if err := v.markDependents(ctx, all, findLostFiles(lost)); err != nil && !errors.Is(err, ErrDenied) {
+			return i, err
+		}
+		all[i].IsDamaged = true
+	}
+}
+
+// isInDoubt reports whether a backup lacks a file, or is of an earlier generation. In the second case, damage may have been found
+// without leaving a mark on this backup: by release 0.8, by a follower, or before the backup was finished.
+func (v *Repository) isInDoubt(ctx context.Context, m *backup.Manifest) (bool, error) {
+	generation, err := v.loadGeneration(ctx)
+	if err != nil || m.Generation < generation {
+		return true, err
+	}
+	packs, err := v.listPacks(ctx)
+	isIntact := true
+	for i := 0; i < len(m.Spans) && isIntact && err == nil; i++ {
+		isIntact, err = v.hasSpanFiles(ctx, m.Spans[i], packs)
+	}
+	return !isIntact, err
 }
 
 // markInterrupted adds the files of an interrupted backup to the set needed.

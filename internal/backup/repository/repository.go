@@ -106,7 +106,11 @@ var storedName = regexp.MustCompile(`^(?:[^/]+_)?[0-9a-f]{64}\.zst(?:\.age)?$`)
 // as .DS_Store, which must not be read or removed.
 func (v *Repository) listFiles(ctx context.Context, dir string) ([]File, error) {
 	all, err := v.Backend.List(ctx, dir)
-	return slices.DeleteFunc(all, func(f File) bool { return !storedName.MatchString(strings.TrimPrefix(f.Name, dir)) }), err
+	return selectStored(all, dir), err
+}
+
+func selectStored(all []File, dir string) []File {
+	return slices.DeleteFunc(all, func(f File) bool { return !storedName.MatchString(strings.TrimPrefix(f.Name, dir)) })
 }
 
 // sharedEncoders compresses one file at a time. An encoder takes megabytes, and a follower writes many small files.
@@ -224,35 +228,54 @@ type ListEntry struct {
 	ID   string
 	File string
 	Err  error
+	// IsDamaged means that a file that the backup needs was found to be lost: see [Repository.MarkDamaged].
+	IsDamaged bool
 
 	stored time.Time
 }
 
 // List returns all backups, the oldest first.
 func (v *Repository) List(ctx context.Context) ([]ListEntry, error) {
-	files, err := v.listManifests(ctx)
+	all, _, err := v.listWithMarks(ctx)
+	return all, err
+}
+
+func (v *Repository) listWithMarks(ctx context.Context) (out []ListEntry, marks damageMarks, _ error) {
+	files, err := v.Backend.List(ctx, manifestDir)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	var out []ListEntry
+	marks = findMarks(files)
+	files = selectStored(files, manifestDir)
+	sortManifests(files)
 	for _, f := range files {
-		s := ListEntry{ID: idOf(f.Name), File: f.Name, stored: f.Time}
+		s := ListEntry{ID: idOf(f.Name), File: f.Name, IsDamaged: marks.hasFile(f.Name), stored: f.Time}
 		s.Manifest, s.Err = v.loadManifest(ctx, f.Name)
 		if ctx.Err() != nil {
-			return nil, ctx.Err()
+			return nil, nil, ctx.Err()
 		}
 		if errors.Is(s.Err, errUnavailable) {
-			return nil, s.Err
+			return nil, nil, s.Err
 		}
 		out = append(out, s)
 	}
-	return out, nil
+	return out, marks, nil
 }
 
 // FindLast returns the position of the newest readable backup for which match returns true, or -1. It skips undo points.
 func FindLast(all []ListEntry, match func(*backup.Manifest) bool) int {
 	for i, s := range slices.Backward(all) {
 		if s.Err == nil && !s.IsUndoPoint && match(s.Manifest) {
+			return i
+		}
+	}
+	return -1
+}
+
+// FindLastIntact is like [FindLast], but also skips the backups that are incomplete or known to be damaged. match may be nil.
+func FindLastIntact(all []ListEntry, match func(*backup.Manifest) bool) int {
+	for i, s := range slices.Backward(all) {
+		if s.Err == nil && !s.IsUndoPoint && !s.IsDamaged && s.IsComplete() && (match == nil || match(s.Manifest)) {
 			return i
 		}
 	}

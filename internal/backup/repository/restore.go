@@ -450,7 +450,8 @@ func (v *Repository) verifySpan(ctx context.Context, m *backup.Manifest, s backu
 	entries := x.ByPartition(m.Space(), s.First, s.Last)
 	for p := s.First; p <= s.Last; p++ {
 		if tree := backup.TreeOf(entries[p]); tree.Root() != m.Parts[p].Root {
-			failed = append(failed, Failure{Err: fmt.Errorf("%w: the index of partition %d does not match the manifest", backup.ErrDamaged, p)})
+			mismatch := fmt.Errorf("%w: the index of partition %d does not match the manifest", backup.ErrDamaged, p)
+			failed = append(failed, Failure{Err: fileError{mismatch, s.Index}})
 		}
 	}
 	for i, wanted := range x.ByPack(func(kv.Key) bool { return true }) {
@@ -474,7 +475,7 @@ func (v *Repository) verifySpan(ctx context.Context, m *backup.Manifest, s backu
 func lostIndexFailures(m *backup.Manifest, s backup.Span, cause error) (out []Failure) {
 	for p := s.First; p <= s.Last; p++ {
 		if n := m.Parts[p].Records; n > 0 {
-			out = append(out, Failure{Err: fmt.Errorf("%d records of partition %d: %w", n, p, cause)})
+			out = append(out, Failure{Err: fileError{fmt.Errorf("%d records of partition %d: %w", n, p, cause), s.Index}})
 		}
 	}
 	return out
@@ -486,7 +487,7 @@ func lostRecordFailures(p backup.Pack, wanted map[kv.Key]backup.Entry, damage er
 	if damage == nil && len(wanted) > 0 {
 		damage = fmt.Errorf("%w: %s lacks records that its index lists", backup.ErrDamaged, p.Name)
 	}
-	out := make([]Failure, 0, len(wanted))
+	out, damage := make([]Failure, 0, len(wanted)), error(fileError{damage, p.Name})
 	for key := range wanted {
 		out = append(out, Failure{key, damage})
 	}

@@ -334,9 +334,9 @@ func TestChartRunsFollower(t *testing.T) {
 	if got := strings.Join(pod.Spec.Containers[0].Args, " "); got != want || !slices.Contains(prune.Args, "--window=7d") {
 		t.Errorf("the follower runs %q, and the job %q", got, prune.Args)
 	}
-	if steps := o.backup.Spec.JobTemplate.Spec.Template.Spec.InitContainers; len(steps) != 3 || steps[2].Name == steps[1].Name ||
-		!slices.Contains(steps[2].Args, "--at=latest") {
-		t.Errorf("the job does not verify the latest restore point in a step of its own: %+v", steps)
+	if steps := o.backup.Spec.JobTemplate.Spec.Template.Spec.InitContainers; len(steps) != 2 ||
+		strings.Join(steps[1].Args, " ") != "backup verify s3://backups/shop" {
+		t.Errorf("the job does not verify both the latest restore point and the new backup: %+v", steps)
 	}
 	if !selects(o.follower.Spec.Selector.MatchLabels, pod.Labels) || selects(o.nodes.Spec.Selector.MatchLabels, pod.Labels) {
 		t.Errorf("the follower's labels %v must match only its own selector", pod.Labels)

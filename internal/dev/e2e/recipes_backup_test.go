@@ -63,7 +63,7 @@ var backupScenarios = map[string]scenario{
 	},
 	"Restore a bucket, a Redis database or some keys": func(r *rehearsal) {
 		r.start(1)
-		r.createBackup()
+		r.examples["2026-12-20T0300"] = r.createBackup()
 		r.run("starling delete carts/bob")
 		r.want = r.readData()
 		r.run("redis-cli -p 8751 flushdb; starling delete carts --prefix eu/ --yes; starling delete carts/ann")
@@ -155,7 +155,7 @@ var backupScenarios = map[string]scenario{
 		r.storePoint()
 		r.runRest()
 		r.loseCluster()
-		r.run("starling backup restore /backup/shop --at latest")
+		r.run("starling backup restore /backup/shop")
 	},
 	"Restore to a time": func(r *rehearsal) {
 		r.start(1)
@@ -171,7 +171,7 @@ var backupScenarios = map[string]scenario{
 		r.runRest()
 		r.storePoint()
 		r.loseCluster()
-		r.run("starling backup restore $REPOSITORY --at latest")
+		r.run("starling backup restore $REPOSITORY")
 	},
 	"Retention": func(r *rehearsal) {
 		r.start(1)

@@ -45,12 +45,13 @@ func TestBackupReportsGaps(t *testing.T) {
 	complete := c.createBackup("--require-complete")
 	c.check(c.nodes[1].Close())
 	advice := "(unread partitions 0-1): the last complete backup is " + complete.ID + ":"
-	expectOutcome(t, c.try("backup", "create", c.repository), 0, advice)
+	expectOutcome(t, c.try("backup", "create", c.repository), 1, advice)
 	expectOutcome(t, c.try("backup", "create", c.repository, "--require-complete"), 1, advice)
 	expectOutcome(t, c.try("doctor"), 1, "0 lost, 2 unread")
 	expectOutcome(t, starling(t, "", "backup", "prune", c.repository, "--keep=1"), 0, "kept "+complete.ID+",")
 	expectOutcome(t, starling(t, "", "backup", "list", c.repository), 0, "incomplete: 2 unread partitions")
-	expectOutcome(t, starling(t, "", "backup", "verify", c.repository), 0, advice)
+	expectOutcome(t, starling(t, "", "backup", "verify", c.repository), 1, advice)
+	expectOutcome(t, starling(t, "", "backup", "get", c.repository, "users/ann"), 1, "is incomplete")
 	expectOutcome(t, target.try("backup", "restore", c.repository), 1, advice)
 	target.run("backup", "restore", c.repository, "--at", complete.ID)
 }
@@ -72,12 +73,14 @@ func TestSmallBucketStopsNoOther(t *testing.T) {
 	}
 	putAll("orders/", "good")
 	putAll("locks/", "held")
-	before := c.createBackup("--require-complete")
+	before := c.createBackup()
 	putAll("orders/", "bad")
 	c.check(c.nodes[2].Close())
 	expectOutcome(t, c.try("backup", "restore", c.repository, "--rewind", "--at", before.ID, "--bucket=orders"), 0, "overwrote 30,")
-	if during := c.createBackup(); during.Complete || during.Keys != 2*keys {
-		t.Errorf("the backup without a node is %+v", during)
+	var during createdBackup
+	r := c.try("backup", "create", c.repository, "-o", "json")
+	if c.check(json.Unmarshal([]byte(r.out), &during)); r.code != 1 || during.Complete || during.Keys != 2*keys {
+		t.Errorf("the backup without a node is %+v, with exit code %d", during, r.code)
 	}
 	target.run("backup", "restore", c.repository, "--bucket=orders")
 	expectOutcome(t, target.try("backup", "restore", c.repository, "--bucket=locks"), 1, "is incomplete")
@@ -143,6 +146,7 @@ func TestOlderBackupFillsOnlyGaps(t *testing.T) {
 		target := startBackupCluster(t, node.RepairOptions{})
 		target.repository = c.repository
 		expectOutcome(t, target.try("backup", "restore", c.repository), 1, "users/lost")
+		expectOutcome(t, starling(t, "", "backup", "list", c.repository), 0, "damaged")
 		if r := target.try(append([]string{"backup", "restore", c.repository, "--at", older.ID, "--dry-run"}, flags...)...); r.code != 0 ||
 			strings.Contains(r.err, "equal to the backup") {
 			t.Errorf("%v: filling gaps must not advise replacing the data: %+v", flags, r)

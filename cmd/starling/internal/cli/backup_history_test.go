@@ -288,7 +288,7 @@ func (h *history) awaitPoint() string {
 func (h *history) recordPoint() { h.addPoint(h.awaitPoint()) }
 
 func (h *history) recordBackup() *pastPoint {
-	created := h.createBackup("--require-complete")
+	created := h.createBackup()
 	p := h.addPoint(created.ID)
 	if created.Keys != len(p.data) {
 		h.t.Errorf("backup %s counts %d keys, but clients see %d", created.ID, created.Keys, len(p.data))

@@ -1,8 +1,6 @@
 package cli
 
 import (
-	"os"
-	"path/filepath"
 	"testing"
 	"time"
 
@@ -15,13 +13,7 @@ func TestBackupAfterFailedVerifyIsWhole(t *testing.T) {
 	c := startBackupNodes(t, 1, node.RepairOptions{})
 	c.do("set", "k", "v")
 	c.createBackup()
-	packs, err := filepath.Glob(filepath.Join(c.repository, "packs", "*"))
-	c.check(err)
-	for _, pack := range packs {
-		data, err := os.ReadFile(pack)
-		c.check(err)
-		c.check(os.WriteFile(pack, make([]byte, len(data)), 0o600))
-	}
+	c.zeroFiles(c.listFiles("packs/*"))
 	expectOutcome(t, starling(t, "", "backup", "verify", c.repository), 1, "damaged")
 	c.createBackup()
 	expectOutcome(t, starling(t, "", "backup", "verify", c.repository, "--at=latest"), 0, "no damage found")

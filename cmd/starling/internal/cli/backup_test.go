@@ -521,14 +521,14 @@ func TestRestoreKeepsNewerDataOfLowerEpochs(t *testing.T) {
 	}
 }
 
-func TestBackupWarnsWithoutQuorum(t *testing.T) {
+func TestBackupFailsWithoutQuorum(t *testing.T) {
 	t.Parallel()
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("SET", "k", "v")
 	for stopped, warns := range []bool{false, true} {
 		c.check(c.nodes[2-stopped].Close())
 		r := c.try("backup", "create", c.repository)
-		if r.code != 0 || strings.Contains(r.err, "had no consistent snapshot") != warns {
+		if (r.code != 0) != warns || strings.Contains(r.err, "had no consistent snapshot") != warns {
 			t.Errorf("with %d of 3 nodes stopped: %+v", stopped+1, r)
 		}
 	}

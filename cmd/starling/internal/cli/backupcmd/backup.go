@@ -66,7 +66,7 @@ type backupCreateCmd struct {
 	repositoryFlags
 
 	Full            bool `help:"Write all data again, for example after the repository was damaged."`
-	RequireComplete bool `help:"Exit with code 1 if the backup has unread, inconsistent or lost partitions."`
+	RequireComplete bool `hidden:"" help:"Exit with code 1 if the backup is incomplete, which is the default."`
 	WithTokens      bool `help:"Include the hashes and grants of the access tokens. Needs the cluster secret or an admin token."`
 }
 
@@ -77,6 +77,8 @@ of each partition first merges the data of the others. The cluster keeps serving
 requests have priority. If a node fails, the backup continues on another one. If the command
 is interrupted, run it again to resume. When it finishes, the nodes record the time, so that
 starling doctor and the alerts can tell how old the latest backup is.
+
+If too many replicas are down, the backup is stored as incomplete, and the exit code is 1.
 
 Examples:
   starling backup create /backup/shop
@@ -135,14 +137,7 @@ func (c *backupCreateCmd) printResult(ctx context.Context, env *base.Env, v *rep
 		keys := english.Plural(int(m.Keys), "key", "")
 		p.Linef("%s  %s, %s new of %s, %s", m.ID, keys, humanize.IBytes(m.New), humanize.IBytes(m.Bytes), describeCoverage(m))
 	})
-	incomplete := checkComplete(ctx, v, m, repository.Selection{})
-	if c.RequireComplete {
-		return cmp.Or(err, incomplete)
-	}
-	if incomplete != nil {
-		base.Printf(env.Stderr, "warning: %v\n", incomplete)
-	}
-	return err
+	return cmp.Or(err, checkComplete(ctx, v, m, repository.Selection{}))
 }
 
 // warnAboutUnreachable prints a warning if some members could not be read during the backup. The exit code
@@ -164,7 +159,8 @@ type backupSummary struct {
 	Away  map[string]int `json:"away,omitempty"`
 	Error string         `json:"error,omitempty"`
 
-	Complete  bool        `json:"complete"`
+	Complete  bool        `json:"complete"` // false if the backup is damaged
+	Damaged   bool        `json:"damaged,omitempty"`
 	Gaps      backup.Gaps `json:"incomplete_partitions,omitempty"`
 	HasTokens bool        `json:"has_tokens,omitempty"`
 	UndoPoint bool        `json:"undo_point,omitempty"`
@@ -213,16 +209,17 @@ type backupRestoreCmd struct {
 // Help returns the long description that --help prints for the command.
 func (*backupRestoreCmd) Help() string {
 	return `A restore keeps data that was written between the backup and the restore. Keys that
-were deleted in that time are listed and skipped. Add --deleted to restore them too.
+were deleted in that time are listed and skipped. To restore them too, add --deleted, and
+give --at a backup or time from before the delete.
 
 To undo a mistake, use --rewind. It also undoes later writes to the selected keys, and prints
 the command that brings them back.
 
 Examples:
   starling backup restore /backup/shop
-  starling backup restore /backup/shop --deleted
+  starling backup restore /backup/shop --deleted --at 2026-12-20T0300
   starling backup restore /backup/shop --rewind --at 2026-12-20T0300 --database 0
-  starling backup restore /backup/shop --deleted --bucket carts --key ann
+  starling backup restore /backup/shop --deleted --at 2026-12-20T0300 --bucket carts --key ann
   starling backup restore /backup/shop --bucket carts --into carts-old --dry-run
   starling backup restore /backup/shop --at 2026-12-20T0300`
 }
@@ -282,6 +279,9 @@ func (c *backupRestoreCmd) runRestore(ctx context.Context, env *base.Env, v *rep
 	}
 	if err != nil {
 		return err
+	}
+	if !c.DryRun {
+		noteDamage(ctx, env, v, m, out.RestoreResult.Failed)
 	}
 	if err := c.Print(env.Stdout, out, func(p *base.Page) { printRestoreResult(p, out, options) }); err != nil {
 		return err
@@ -541,9 +541,10 @@ func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
 	out := make([]backupSummary, len(all))
 	for i, s := range all {
 		if s.Err != nil {
-			out[i] = backupSummary{ID: s.ID, Error: s.Err.Error()}
+			out[i] = backupSummary{ID: s.ID, Error: s.Err.Error(), Damaged: repository.IsLost(s.Err)}
 		} else {
 			out[i] = summarizeBackup(s.Manifest)
+			out[i].Complete, out[i].Damaged = out[i].Complete && !s.IsDamaged, s.IsDamaged
 			out[i].Periods = slices.DeleteFunc(slices.Clone(periods), func(p repository.Period) bool { return p.Backup != s.ID })
 		}
 	}
@@ -555,83 +556,26 @@ func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
 				continue
 			}
 			p.AddRow(s.ID, humanize.Comma(int64(s.Keys)), humanize.IBytes(s.New), humanize.IBytes(s.Bytes), len(s.Unreachable),
-				describeState(s.Manifest))
+				describeState(s))
 		}
 		printPeriods(p, periods)
 	})
 }
 
-// describeState never calls an undo point complete, because operators look for that word when they choose a backup.
-func describeState(m *backup.Manifest) string {
+// describeState never calls an undo point or a damaged backup complete, because operators look for that word when they choose one.
+func describeState(b repository.ListEntry) string {
+	m := b.Manifest
 	switch {
+	case b.IsDamaged && m.IsUndoPoint:
+		return "undo point, damaged"
+	case b.IsDamaged:
+		return "damaged"
 	case !m.IsUndoPoint:
 		return describeCompleteness(m)
 	case m.IsComplete():
 		return "undo point"
 	}
 	return "undo point, " + describeCompleteness(m)
-}
-
-type backupVerifyCmd struct {
-	base.OutputFlags
-	repositoryFlags
-	backupIDFlag
-}
-
-// Help returns the long description that --help prints for the command.
-func (*backupVerifyCmd) Help() string {
-	return `Reads all data that the backup refers to and checks it against its hashes. If any is damaged,
-the command lists the affected keys and exits with code 1. It also records the damage in the
-repository, so that later backups and restore points do not build on it. With a follower,
-also run it with --at latest.`
-}
-
-// Run verifies a backup, and fails if it is damaged.
-func (c *backupVerifyCmd) Run(ctx context.Context, env *base.Env) error {
-	v, err := c.openRepository(env)
-	if err != nil {
-		return err
-	}
-	defer v.ClosePoints()
-	m, err := c.openBackup(ctx, env, v)
-	if repository.IsLost(err) && c.At == latestPoint {
-		noteLostPoint(ctx, env, v)
-	}
-	if err != nil {
-		return err
-	}
-	progress := base.NewProgress(env, "verified", "partitions", len(m.Parts))
-	lost, err := v.Verify(ctx, m, progress.Add)
-	progress.Close()
-	if err != nil {
-		return err
-	}
-	if len(lost) > 0 {
-		noteDamage(ctx, env, v, m)
-	}
-	out := struct {
-		ID     string         `json:"id"`
-		Keys   uint64         `json:"keys"`
-		Failed []base.Failure `json:"failures,omitempty"`
-
-		Complete bool        `json:"complete"`
-		Gaps     backup.Gaps `json:"incomplete_partitions,omitempty"`
-	}{m.ID, m.Keys, convertFailures(lost), m.IsComplete(), m.Gaps()}
-	err = c.Print(env.Stdout, out, func(p *base.Page) {
-		if len(lost) == 0 {
-			p.Linef("%s  %s, no damage found", m.ID, english.Plural(int(m.Keys), "key", ""))
-		}
-		if err := checkComplete(ctx, v, m, repository.Selection{}); err != nil {
-			p.Linef("%v", err)
-		} else if !m.IsComplete() {
-			p.Linef("the backup may be incomplete, because it could not read %s", unreachableNames(m))
-		}
-		base.PrintFailures(p, out.Failed)
-	})
-	if err == nil && len(lost) > 0 {
-		err = errors.New("the backup is damaged: the intact keys can be restored, and starling backup create --full makes a new one")
-	}
-	return err
 }
 
 type backupGetCmd struct {
@@ -664,11 +608,8 @@ func (c *backupGetCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	incomplete := checkComplete(ctx, v, m, repository.Selection{Bucket: c.Key.Bucket, Name: c.Key.Name})
-	if incomplete != nil {
-		base.Printf(env.Stderr, "warning: %v\n", incomplete)
-	}
-	return c.printKey(env, m, records)
+	// If the key's partition is incomplete, the output may be outdated, and a missing key may have existed.
+	return cmp.Or(checkComplete(ctx, v, m, repository.Selection{Bucket: c.Key.Bucket, Name: c.Key.Name}), c.printKey(env, m, records))
 }
 
 func (c *backupGetCmd) printKey(env *base.Env, m *backup.Manifest, records []backup.Record) error {

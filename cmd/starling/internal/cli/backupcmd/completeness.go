@@ -70,10 +70,10 @@ func checkComplete(ctx context.Context, v *repository.Repository, m *backup.Mani
 	for _, gap := range slices.Sorted(maps.Keys(gaps)) {
 		lists = append(lists, fmt.Sprintf("%s %s %s", gap, english.PluralWord(len(gaps[gap]), "partition", ""), formatRanges(gaps[gap])))
 	}
-	remedy := "the repository has no complete backup"
+	remedy := "the repository has no complete backup without damage"
 	if all, err := v.List(ctx); err != nil {
 		remedy = "see starling backup list for a complete one"
-	} else if i := repository.FindLast(all, (*backup.Manifest).IsComplete); i >= 0 {
+	} else if i := repository.FindLastIntact(all, nil); i >= 0 {
 		remedy = fmt.Sprintf("the last complete backup is %s: select it with --at %[1]s", all[i].ID)
 	}
 	return fmt.Errorf("backup %s is incomplete (%s): %s", m.ID, strings.Join(lists, "; "), remedy)

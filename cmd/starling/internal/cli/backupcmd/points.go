@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -18,7 +20,7 @@ const latestPoint = "latest"
 
 // backupIDFlag selects one backup or restore point in a repository.
 type backupIDFlag struct {
-	At         string `placeholder:"ID|TIME" help:"A backup's ID, a time with a zone, or latest for the last restore point. Default: the latest backup."` //nolint:lll // a struct tag cannot be split
+	At         string `placeholder:"ID|TIME" help:"A backup's ID, a time with a zone, or latest. Default: the latest restore point or backup."` //nolint:lll // a struct tag cannot be split
 	AllowOlder bool   `help:"Accept a restore point that is more than a minute older than the time in --at."`
 
 	// findBucket is set if the command needs only one bucket of a backup, and returns its name.
@@ -27,19 +29,16 @@ type backupIDFlag struct {
 
 // openBackup returns the selected backup. The caller must call v.ClosePoints.
 func (f backupIDFlag) openBackup(ctx context.Context, env *base.Env, v *repository.Repository) (m *backup.Manifest, err error) {
-	if f.At == latestPoint || strings.Contains(f.At, ":") { // an ID has no colon
+	if f.isLatest() || strings.Contains(f.At, ":") { // an ID has no colon
 		return f.openPoint(ctx, env, v)
 	}
-	if m, err = v.Choose(ctx, f.At); err == nil && f.At == "" {
-		if newer, _ := v.HasPointAfter(ctx, m); newer { // the backup is usable even if the segments cannot be listed
-			base.Printf(env.Stderr, "note: using backup %s, but there are later restore points: select the last with --at %s\n", m.ID, latestPoint)
-		}
-	}
-	return m, err
+	return v.Choose(ctx, f.At)
 }
 
+func (f backupIDFlag) isLatest() bool { return f.At == "" || f.At == latestPoint }
+
 func (f backupIDFlag) parseTime() (time.Time, error) {
-	if f.At == latestPoint {
+	if f.isLatest() {
 		return repository.EndOfTime, nil
 	}
 	at, err := time.Parse(time.RFC3339, f.At)
@@ -63,6 +62,8 @@ func (f backupIDFlag) openPoint(ctx context.Context, env *base.Env, v *repositor
 	}
 	p, skipped, err := v.SelectPoint(ctx, history, at)
 	switch {
+	case errors.Is(err, repository.ErrNoBackup) && f.isLatest():
+		return v.Choose(ctx, "") // explains what is missing or damaged
 	case errors.Is(err, repository.ErrNoBackup):
 		return nil, fmt.Errorf("%w or restore point for --at %s in %v: see starling backup list", err, f.At, v)
 	case err != nil:
@@ -71,7 +72,9 @@ func (f backupIDFlag) openPoint(ctx context.Context, env *base.Env, v *repositor
 		base.Printf(env.Stderr, "warning: skipped a later restore point, which is damaged: --at %s selects its intact keys\n",
 			skipped.Ended.UTC().Format(time.RFC3339Nano))
 	}
-	base.Printf(env.Stderr, "restore point %s has every write before %s\n", formatRestorable(p.Ended), p.Oldest.UTC().Format(time.RFC3339))
+	if f.At != "" || p.Base().Chain != nil {
+		base.Printf(env.Stderr, "restore point %s has every write before %s\n", formatRestorable(p.Ended), p.Oldest.UTC().Format(time.RFC3339))
+	}
 	warnOfClocks(env, history)
 	return f.openChecked(ctx, env, v, p, func(p repository.Point) error { return history.CheckPoint(p, at) })
 }
@@ -117,18 +120,25 @@ func noteFollower(ctx context.Context, env *base.Env, v *repository.Repository, 
 	}
 }
 
-// noteDamage keeps later backups and restore points from building on a damaged backup.
-func noteDamage(ctx context.Context, env *base.Env, v *repository.Repository, m *backup.Manifest) {
-	if err := v.NoteDamage(ctx, m); err != nil {
+// noteDamage records the losses among the failures of a read of m, so that the list shows them and nothing new builds on them.
+func noteDamage(ctx context.Context, env *base.Env, v *repository.Repository, m *backup.Manifest, failures []repository.Failure) {
+	if !slices.ContainsFunc(failures, func(f repository.Failure) bool { return repository.IsLost(f.Err) }) {
+		return
+	}
+	if err := errors.Join(v.NoteDamage(ctx, m), v.MarkDamaged(ctx, failures)); err != nil {
 		base.Printf(env.Stderr, "warning: cannot record the damage, so later backups inherit it until one is made with --full: %v\n", err)
 	}
 }
 
-// noteLostPoint calls noteDamage for the latest restore point, which has lost a file that is needed to open it.
-func noteLostPoint(ctx context.Context, env *base.Env, v *repository.Repository) {
+// noteLostPoint records that the selected restore point could not be opened, because it has lost a file.
+func (f backupIDFlag) noteLostPoint(ctx context.Context, env *base.Env, v *repository.Repository, cause error) {
+	at, err := f.parseTime()
+	if err != nil { // an unreadable manifest needs no record
+		return
+	}
 	history, err := v.LoadHistory(ctx)
-	if p, found := history.FindPoint(repository.EndOfTime); found && err == nil {
-		noteDamage(ctx, env, v, p.Base())
+	if p, found := history.FindPoint(at); found && err == nil {
+		noteDamage(ctx, env, v, p.Base(), []repository.Failure{{Err: cause}})
 	}
 }
 
@@ -175,7 +185,7 @@ func printPeriods(p *base.Page, periods []repository.Period) {
 
 // retentionFlags say what backup prune keeps.
 type retentionFlags struct {
-	Keep   *int    `placeholder:"COUNT" help:"Number of backups to keep, or to keep before --window. The newest complete one stays."`
+	Keep   *int    `placeholder:"COUNT" help:"Number of backups to keep, or to keep before --window. The newest intact one stays."`
 	Window *string `placeholder:"DURATION" help:"Keep every restore point and backup of this period, such as 7d or 36h."`
 }
 
@@ -190,6 +200,12 @@ func (f retentionFlags) parseRetention() (r repository.Retention, err error) {
 	}
 	if f.Window == nil {
 		return r, nil
+	}
+	// Other backup tools read 6m as six months.
+	if count, hasUnit := strings.CutSuffix(*f.Window, "m"); hasUnit {
+		if n, err := strconv.ParseFloat(count, 64); err == nil && n > 0 {
+			return r, base.Usagef("--window %s is ambiguous: write %.0fd for months, or %[1]s0s for minutes", *f.Window, 31*n)
+		}
 	}
 	// Other flags read a bare number as seconds. Here, --window 7 would delete a week of restore points.
 	r.Window, _ = duration.Parse(*f.Window)

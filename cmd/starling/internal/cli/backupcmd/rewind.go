@@ -41,7 +41,7 @@ func (c *backupRestoreCmd) checkRewindFlags() error {
 	case c.Bucket == nil && c.Database == nil:
 		return base.Usagef("--rewind applies to the keys of one bucket: add --bucket or --database")
 	// The latest backup may be from after the mistake.
-	case c.At == "" || c.At == latestPoint || c.At == repository.Unfinished:
+	case c.isLatest() || c.At == repository.Unfinished:
 		return base.Usagef("--rewind needs a finished backup or a time from before the mistake: see starling backup list, and add --at")
 	}
 	return nil
