@@ -157,7 +157,7 @@ var standbyFeatures = []struct{ name, writes, read, want string }{
 	{"atomic batches", "", "list h~one", "credit\ndebit"},
 	{"per-zone quorums", "put plain/zone nearby --w local_quorum", "get plain/zone --r local_quorum", "nearby"},
 	{"import", "", "get imported/k", "milk"},
-	{"copy", "bucket set copied --policy siblings; bucket copy plain copied", "get copied/weak", "sloppily"},
+	{"copy", "bucket set copied --policy siblings; bucket copy plain copied --non-atomic", "get copied/weak", "sloppily"},
 	{"merging restores", "", "get restored/k", "merged"},
 	{"linked data", "", "get linked/k", "remote"},
 	{"links are not copied", "", "counter add linked/c 4711", "4711"},

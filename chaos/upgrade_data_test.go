@@ -89,7 +89,7 @@ func TestServesDataOfReleases(t *testing.T) {
 			s := unpackRelease(t, commit, 1, exportDir)
 			node := s.StartFounders(longTimeout, "--partitions=16")[0]
 			for _, bucket := range listRecordedBuckets(s) {
-				s.MustCLI(node.URL, "import", exportPath(s, bucket))
+				s.MustCLI(node.URL, "import", exportPath(s, bucket), "--non-atomic")
 			}
 			checkRecordedData(s, node)
 		})

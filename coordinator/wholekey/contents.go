@@ -6,6 +6,7 @@
 //   - The contents alone determine the expiry of a replaced key. Its bucket's default TTL does not apply.
 //   - All data gets new versions, as with a client's write, so repair cannot undo the change.
 //   - Every write is safe to repeat.
+//   - Readers see a key partly written only if the caller has allowed that: see [Target.AllowsParts].
 package wholekey
 
 import (

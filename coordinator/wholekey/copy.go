@@ -26,25 +26,51 @@ func (s *Source) Key() kv.Key { return kv.Key{Bucket: s.Bucket, Name: s.Name} }
 // IsPlain reports whether the listing has shown values and no collections.
 func (s *Source) IsPlain() bool { return s.Values > 0 && s.Items == 0 }
 
-// Copy makes one key equal to another, and reports whether that changed it. If missing is true, it leaves an existing key
-// unchanged.
-func (w Writer) Copy(ctx context.Context, from Source, to Target, missing bool) (changed bool, err error) {
+// CopyMode says which targets [Writer.Copy] writes.
+type CopyMode int
+
+// The values of [CopyMode].
+const (
+	// CopyAlways replaces an existing key.
+	CopyAlways CopyMode = iota
+	// CopyIfMissing leaves an existing key unchanged.
+	CopyIfMissing
+	// CopyIfNeverDeleted is like CopyIfMissing, for a target of which the caller has found no tombstone. It fails if a tombstone may
+	// have been garbage-collected.
+	CopyIfNeverDeleted
+)
+
+var errMaybeDeleted = errors.New("the key may have been deleted in the target, which is older than its reap_after or has no properties: " +
+	"add --maybe-deleted (over HTTP, maybe_deleted=true) to copy it anyway")
+
+// hasAllTombstones reports whether a bucket is too young for any of its tombstones to have been garbage-collected.
+func (w Writer) hasAllTombstones(key kv.Key) bool {
+	b, err := w.Store.BucketOf(key)
+	return err == nil && !b.Deleted && w.Clock.Time().Sub(b.First.At.Time()) < cmp.Or(b.ReapAfter, w.KeepsTombstones)
+}
+
+// Copy makes one key equal to another, and reports whether that changed it.
+func (w Writer) Copy(ctx context.Context, from Source, to Target, mode CopyMode) (changed bool, err error) {
 	o := to.Options
 	wanted, err := w.readSource(ctx, o, &from)
 	switch {
 	case err != nil:
 		return false, err
-	case !missing:
+	case mode == CopyAlways:
 		o.W = coordinator.Quorum
 		step := Step{Changes: []Change{{Key: to.Key, To: wanted}}}
-		out, err := w.writeStep(ctx, o, step, writeMode{atomicBytes: bulkStepBytes, rewrites: to.IsInDoubt, marksParts: true, old: to.old})
+		out, err := w.writeStep(ctx, o, step, writeMode{
+			atomicBytes: bulkStepBytes, refusesParts: !to.AllowsParts, rewrites: to.IsInDoubt, marksParts: true, old: to.old,
+		})
 		return out.Changed, err
 	case len(wanted.Values) > 1: // siblings take several writes, which could replace a value that a client writes meanwhile
 		return false, errors.New("the key has siblings: write a value that replaces them, or copy without --missing")
 	case !wanted.Exists():
 		return false, nil
+	case mode == CopyIfNeverDeleted && !w.hasAllTombstones(to.Key):
+		return false, errMaybeDeleted
 	}
-	return w.createKey(ctx, Target{Options: o, Key: to.Key, NoDefaultTTL: true}, wanted)
+	return w.createKey(ctx, Target{Options: o, Key: to.Key, NoDefaultTTL: true, AllowsParts: to.AllowsParts}, wanted)
 }
 
 // createKey gives a missing key contents with at most one value, and reports whether the key was missing.

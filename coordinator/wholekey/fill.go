@@ -36,6 +36,9 @@ type Target struct {
 	// IsInDoubt says that an earlier write of the key may have reached too few replicas. What a read shows is then no
 	// proof that the work is done, because a read from other replicas would not show it.
 	IsInDoubt bool
+	// AllowsParts lets a write take several steps, between which readers see a part of the key. Without it, such a write fails
+	// with [ErrNeedsParts], and changes nothing.
+	AllowsParts bool
 
 	old oldKey // set by [Writer.WritePage]
 }
@@ -76,6 +79,9 @@ func (w Writer) Fill(ctx context.Context, t Target, p Part) (wrote bool, err err
 		n, extra := min(message.CountFitting(t.Key, ops), coordinator.MaxOps-1), ending
 		if n < len(ops) {
 			extra = []kv.Op{unfinishedMark}
+		}
+		if !t.AllowsParts && (n < len(ops) || p.IsBegun || p.IsUnfinished) {
+			return false, ErrNeedsParts
 		}
 		if wrote, err := w.Procedures.FillKey(ctx, t.Options, t.Key, slices.Concat(ops[:n], extra), isFirst); !wrote {
 			return false, err

@@ -48,6 +48,8 @@ type Writer struct {
 	Procedures Procedures
 	// Throttle is shared by all writers of a node. If it is nil, no page is wide.
 	Throttle *Throttle
+	// KeepsTombstones is how long tombstones stay in a bucket that has no setting of its own.
+	KeepsTombstones time.Duration
 }
 
 // Now returns the time by which expiries are judged, in Unix milliseconds.
@@ -56,16 +58,22 @@ func (w Writer) Now() int64 { return w.Clock.EndAfter(0) }
 // writeMode holds the differences between the callers of [Writer.writeStep].
 type writeMode struct {
 	atomicBytes  int    // a larger step is written in parts
-	mustBeAtomic bool   // fail instead of writing in parts
+	mustBeAtomic bool   // fail unless the step is one commit at the home
+	refusesParts bool   // fail if a key needs several writes
 	rewrites     bool   // see [comparison.rewrites]
 	marksParts   bool   // see [UnfinishedCopy]
 	old          oldKey // that of the [Target], for a step with one change
 }
 
-// Replace gives a key the contents, atomically if they are small and have no siblings.
+// ErrNeedsParts means that a key was left unchanged, because [Target.AllowsParts] was not set.
+var ErrNeedsParts = message.BadRequest("the key has too much data or too many values for one atomic write, " +
+	"so clients could see a part of it: add --non-atomic (over HTTP, non_atomic=true) to write it in several steps")
+
+// Replace gives a key the contents. That is atomic if they are small and have no siblings.
 func (w Writer) Replace(ctx context.Context, t Target, to Contents) error {
 	step := Step{Changes: []Change{{Key: t.Key, To: to}}}
-	_, err := w.writeStep(ctx, t.Options, step, writeMode{atomicBytes: bulkStepBytes, rewrites: true, old: t.old})
+	mode := writeMode{atomicBytes: bulkStepBytes, refusesParts: !t.AllowsParts, rewrites: true, old: t.old}
+	_, err := w.writeStep(ctx, t.Options, step, mode)
 	return err
 }
 
@@ -135,7 +143,7 @@ func (w Writer) writeKeys(
 			return out, nil
 		}
 		step[i].Guard = nil
-		changed, err := w.writeDifference(ctx, diff, mode.marksParts)
+		changed, err := w.writeDifference(ctx, diff, mode)
 		if err == nil && len(change.To.Items) > 0 {
 			err = w.removeIfExpired(ctx, change.Key, change.To)
 		}
@@ -169,7 +177,7 @@ func (w Writer) chooseOptions(o coordinator.Options, b *bucket.Entry, c *Change)
 	return o
 }
 
-func (w Writer) writeDifference(ctx context.Context, diff *comparison, marksParts bool) (changed bool, err error) {
+func (w Writer) writeDifference(ctx context.Context, diff *comparison, mode writeMode) (changed bool, err error) {
 	items, own := diff.listOps()
 	var first []kv.Op
 	setsValue := addsData(own)
@@ -177,7 +185,7 @@ func (w Writer) writeDifference(ctx context.Context, diff *comparison, marksPart
 	case setsValue && !addsData(items): // the value must exist before the last item goes
 		first, own = own, nil
 	case message.CountFitting(diff.Key, items) == len(items):
-	case marksParts:
+	case mode.marksParts:
 		first, diff.present.Values = []kv.Op{unfinishedMark}, []kv.Op{unfinishedMark}
 		own, setsValue = diff.listOwnOps(true), len(diff.To.Values) > 0
 	// The old expiry must not remove items between two parts, and an interrupted write must not leave items without the new one.
@@ -185,10 +193,20 @@ func (w Writer) writeDifference(ctx context.Context, diff *comparison, marksPart
 		first = []kv.Op{expireAt(diff.findWantedExpiry())}
 	}
 	ops := slices.Concat(first, items, own)
+	if mode.refusesParts && (!IsOneStep(diff.Key, ops) || (setsValue && len(diff.To.Values) > 1)) {
+		return false, ErrNeedsParts
+	}
 	if err := w.writeOps(ctx, diff.options, diff.Key, ops); err != nil || !setsValue {
 		return len(ops) > 0, err
 	}
 	return true, w.addOtherSiblings(ctx, diff)
+}
+
+// IsOneStep reports whether readers see the operations take effect together. A very large value is followed by its exemption from
+// the default TTL, which changes nothing that they can see.
+func IsOneStep(key kv.Key, ops []kv.Op) bool {
+	isExemptValue := len(ops) == 2 && ops[0].Verb == kv.VerbSet && ops[0].Item.Kind == 0 && ops[1].Verb == kv.VerbExpire && ops[1].Ends == 0
+	return isExemptValue || message.CountFitting(key, ops) == len(ops)
 }
 
 // needsFirstExpiry reports whether the key or its items have another expiry than the wanted one.
@@ -203,7 +221,7 @@ func (w Writer) removeIfExpired(ctx context.Context, key kv.Key, written Content
 	if !hasPassed(written.ItemExpiry, w.Now()) {
 		return nil
 	}
-	return w.Replace(ctx, Target{Key: key}, Contents{Values: written.Values})
+	return w.Replace(ctx, Target{Key: key, AllowsParts: true}, Contents{Values: written.Values})
 }
 
 // writeOps applies operations in as few mutations as possible.
@@ -269,7 +287,7 @@ func (w Writer) Extend(ctx context.Context, key kv.Key, part Contents) error {
 		isLinked: b.IsLinked(),
 	}
 	if len(part.Values) > 0 {
-		_, err := w.writeDifference(ctx, diff, false)
+		_, err := w.writeDifference(ctx, diff, writeMode{})
 		return err
 	}
 	if diff.needsExpiry(0) {

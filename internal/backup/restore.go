@@ -37,6 +37,8 @@ type KeyBatch struct {
 	// NeverExpires says that a client had turned the expiry off, so that the bucket's default TTL does not apply.
 	// With --into, it says that the key's bucket had a default TTL, so that whatever has no expiry was exempt from it.
 	NeverExpires bool `json:"never_expires,omitempty"`
+	// IsSplit says that the key has further batches before or after this one.
+	IsSplit bool `json:"split,omitempty"`
 	// A long list or stream is split across several KeyBatch values. ListBegun is set in all but the first of
 	// them, and ListUnfinished in all but the last.
 	ListBegun      bool `json:"chain_begun,omitempty"`
@@ -89,7 +91,7 @@ func SplitKey(records []Record, now kv.HLC) (batches []KeyBatch, expired int) {
 			size += len(records[to].Raw)
 		}
 		b := whole
-		b.Records, b.Count = records[from:to], to-from
+		b.Records, b.Count, b.IsSplit = records[from:to], to-from, to-from < len(records)
 		b.ListBegun, b.ListUnfinished = from > 0 && listRecords > 0, to < listRecords
 		batches, from = append(batches, b), to
 	}

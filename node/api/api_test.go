@@ -177,8 +177,10 @@ func newServer(tb testing.TB, store data.KV, change ...func(*Options)) *Server {
 		Usage: fakeUsage{}, Overview: &fakeOverview{},
 		Compact: func(_, _ bool) schema.Compaction { return schema.Compaction{} }, LinkSetup: fakeLinkSetup{},
 		ServeLink: acceptLinkCall,
-		Copy:      func(_ context.Context, _ wholekey.Source, _ wholekey.Target, _ bool) (bool, error) { return true, nil },
-		Buckets:   &fakeBuckets{table: tableWithBucket(tb, "b", bucket.Change{})}, Defaults: coordinator.Defaults{N: 3},
+		Copy: func(context.Context, wholekey.Source, wholekey.Target, wholekey.CopyMode) (bool, error) {
+			return true, nil
+		},
+		Buckets: &fakeBuckets{table: tableWithBucket(tb, "b", bucket.Change{})}, Defaults: coordinator.Defaults{N: 3},
 		Audit: audit.New(zap.NewNop()), LogLevel: new(zap.NewAtomicLevel()),
 		Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(), Log: zap.NewNop(), Timeout: time.Minute,
 	}

@@ -24,7 +24,7 @@ func TestCopying(t *testing.T) {
 	}}
 	var once sync.Once
 	n := startServer(t, store, withAccess(table), func(o *Options) {
-		o.Copy = func(_ context.Context, from wholekey.Source, to wholekey.Target, _ bool) (_ bool, err error) {
+		o.Copy = func(_ context.Context, from wholekey.Source, to wholekey.Target, _ wholekey.CopyMode) (_ bool, err error) {
 			once.Do(func() { err = &kv.Error{Code: kv.CodeTimeout} }) // fail once, so that the handler has to retry
 			if err != nil {
 				return false, err

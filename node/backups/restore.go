@@ -34,7 +34,7 @@ func (b *Service) Restore(ctx context.Context, records []admin.BackupRecord, mod
 		}
 	}
 	if mode.Deleted || mode.Into != "" {
-		b.undeleteRecords(ctx, records, fates, mode.DryRun)
+		b.undeleteRecords(ctx, records, fates, mode)
 	}
 	return fates
 }

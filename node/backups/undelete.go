@@ -28,7 +28,7 @@ import (
 // writes never replace existing data: each one either has no causal context or requires the key to be absent.
 
 const (
-	// undeleteItems and undeleteBytes limit the number and total size of the collection items in one write,
+	// undeleteItems and undeleteBytes limit the collection items in one write if a key may take several,
 	// because other writes wait while a replica stores them atomically.
 	undeleteItems = 250
 	undeleteBytes = coordinator.MaxMutationBytes / 4
@@ -161,7 +161,7 @@ func policyOf(buckets bucket.Table, name string) bucket.Policy {
 // undeleteRecords writes again each record whose entry in fates says that it was deleted after the backup. It
 // updates the entry with the outcome. If one record of a key's batch fails, the whole batch fails, so that
 // the sender repeats it. A dry run makes the same reads and skips the writes.
-func (b *Service) undeleteRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, dryRun bool) {
+func (b *Service) undeleteRecords(ctx context.Context, records []admin.BackupRecord, fates []admin.RestoreOutcome, mode admin.RestoreMode) {
 	var writes []wholekey.Write
 	for from := 0; from < len(records); {
 		to := from + 1
@@ -170,7 +170,7 @@ func (b *Service) undeleteRecords(ctx context.Context, records []admin.BackupRec
 		}
 		u := &keyUndelete{
 			coordinator: b.cfg.Coordinator, keys: b.cfg.Keys, buckets: b.cfg.Buckets, clock: b.cfg.Clock,
-			key: records[from].Key.Own(), records: records[from:to], fates: fates[from:to], dryRun: dryRun,
+			key: records[from].Key.Own(), records: records[from:to], fates: fates[from:to], dryRun: mode.DryRun, allowsParts: mode.NonAtomic,
 		}
 		if i := slices.IndexFunc(u.fates, func(f admin.RestoreOutcome) bool { return f.Status == admin.RestoreFailed }); i >= 0 {
 			u.failBatch(u.fates[i].Err)
@@ -195,6 +195,8 @@ type keyUndelete struct {
 	records []admin.BackupRecord
 	fates   []admin.RestoreOutcome
 	dryRun  bool
+	// allowsParts is [wholekey.Target.AllowsParts].
+	allowsParts bool
 
 	batch   *backup.KeyBatch
 	options coordinator.Options
@@ -243,6 +245,9 @@ func (u *keyUndelete) run(ctx context.Context) error {
 	if err := u.checkLinks(); err != nil {
 		return err
 	}
+	if !u.allowsParts && u.needsParts() {
+		return wholekey.ErrNeedsParts
+	}
 	// A bucket with key groups cannot be read until it exists, and a dry run does not create it.
 	if e, known := u.buckets().Get(u.key.Bucket); u.dryRun && kv.Grouped(u.key.Bucket) && (!known || e.Deleted) {
 		u.setFate(admin.RestoreMerged, u.deletedPositions(func(kv.Key) bool { return true })...)
@@ -258,6 +263,23 @@ func (u *keyUndelete) run(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// needsParts reports whether the key's deleted data takes several writes, apart from siblings, which restoreValue counts.
+func (u *keyUndelete) needsParts() bool {
+	positions := u.deletedPositions(func(kv.Key) bool { return true })
+	kind := u.records[positions[0]].Key.Kind
+	if u.batch.IsSplit || slices.ContainsFunc(positions, func(i int) bool { return u.records[i].Key.Kind != kind }) {
+		return true
+	}
+	if len(positions) == 1 {
+		return false
+	}
+	ops := make([]kv.Op, 2, 2+len(positions)) // leaves room for the operations on the key's value and expiry
+	for _, i := range positions {
+		ops = append(ops, itemOp(&u.records[i]))
+	}
+	return !wholekey.IsOneStep(u.key, ops)
 }
 
 // checkLinks refuses the whole batch, even in a dry run, if the bucket's links do not allow some of its deleted data.
@@ -347,7 +369,10 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 		return err
 	}
 	for len(positions) > 0 {
-		n := u.countFitting(positions)
+		n := len(positions)
+		if u.allowsParts {
+			n = u.countFitting(positions)
+		}
 		if err := u.restoreItems(ctx, positions[:n]); err != nil {
 			return err
 		}
@@ -384,6 +409,9 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.BackupRecord) (
 	if fate != admin.RestoreDeleted {
 		return fate, nil
 	}
+	if len(missing) > 1 && !u.allowsParts {
+		return admin.RestoreFailed, wholekey.ErrNeedsParts
+	}
 	if u.dryRun {
 		return admin.RestoreMerged, nil
 	}
@@ -415,7 +443,9 @@ func (u *keyUndelete) writeValues(ctx context.Context, l *admin.BackupRecord, po
 
 // newTarget returns the destination of the key's writes. In its own bucket, a key keeps its lack of an expiry.
 func (u *keyUndelete) newTarget() wholekey.Target {
-	return wholekey.Target{Options: u.options, Key: u.key, NoDefaultTTL: u.batch.NeverExpires || !u.records[0].Moved}
+	return wholekey.Target{
+		Options: u.options, Key: u.key, NoDefaultTTL: u.batch.NeverExpires || !u.records[0].Moved, AllowsParts: u.allowsParts,
+	}
 }
 
 // findTTLLimit returns the time before which a restored value must expire to keep its TTL. Otherwise that TTL would change

@@ -7,7 +7,9 @@ import (
 
 // KeyWriter returns the writer of whole keys. It must be called after Connect.
 func (c *Core) KeyWriter() wholekey.Writer {
+	tombstones, _ := c.opts.Repairs.Reap.Retention()
 	return wholekey.Writer{
 		Store: c.coordinator, Clock: c.world.Clock, Procedures: redis.Copier{Procedures: c.coordinator}, Throttle: &c.throttle,
+		KeepsTombstones: tombstones,
 	}
 }

@@ -40,5 +40,11 @@ func undoBugs() []plantedBug {
 			old: "keep[s.File], ids = true,",
 			new: "keep[s.File], ids = false,",
 		},
+		{
+			name: "starling backup prune trusts a backup of an earlier generation", breaks: "the newest intact backup stays",
+			pkg: cli, test: "TestPruneKeepsLastIntactBackup", file: "internal/backup/repository/prune.go",
+			old: "err != nil || m.Generation < generation {",
+			new: "err != nil || m.Generation > generation {",
+		},
 	}
 }

@@ -33,6 +33,7 @@ type Target struct {
 	Manifest    *backup.Manifest // the backup that is being restored
 	WithDeleted bool             // whether to also restore data that was deleted after the backup
 	Into        string           // the bucket that receives the restored keys, if it is not their own
+	NonAtomic   bool             // whether the nodes may write a deleted key in several steps
 	DryRun      bool             // whether the nodes only report what they would restore
 
 	SkipBucket func(name string) bool // if set, Restore leaves out the buckets for which it returns true
@@ -244,7 +245,7 @@ func (s *Target) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
 		head.Deletes = s.Manifest.Deletes
 	}
 	if s.WithDeleted {
-		head.Undelete = batches
+		head.Undelete, head.NonAtomic = batches, s.NonAtomic
 	}
 	for _, b := range batches {
 		partition := b.Records[0].Partition

@@ -14,7 +14,7 @@ import (
 // separated by spaces.
 func copyBucket(t *testing.T, from, to, query string) string {
 	t.Helper()
-	status, reply := httpRequest(t, "POST", "/copy/"+to+"?from="+from+query, "", "")
+	status, reply := httpRequest(t, "POST", "/copy/"+to+"?non_atomic=true&from="+from+query, "", "")
 	var out schema.CopyResult
 	_, document, _ := strings.Cut(reply, "[]") // skip the content type and the empty metadata "[]" before the body
 	if err := json.Unmarshal([]byte(document), &out); err != nil || status != 200 || len(out.Failed) > 0 {

@@ -69,6 +69,8 @@ type RestoreMode struct {
 	Into string
 	// DryRun reports the results without writing anything.
 	DryRun bool
+	// NonAtomic lets Deleted and Into write a key in several steps.
+	NonAtomic bool
 }
 
 // BackupRecord is a record from a backup that is to be restored.
@@ -304,7 +306,7 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	if err != nil {
 		return httpd.BadRequest("the body must be a header line followed by backup records: " + err.Error())
 	}
-	mode.Deleted = head.Deleted || len(head.Undelete) > 0
+	mode.Deleted, mode.NonAtomic = head.Deleted || len(head.Undelete) > 0, head.NonAtomic
 	if err := checkRestoreLinks(s.Buckets.Table(), records, mode); err != nil {
 		return err
 	}

@@ -19,9 +19,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Copier copies the contents of one key to another, and reports whether that changed the target. If the
-// argument missing is true, it copies only if the target key does not exist.
-type Copier func(ctx context.Context, from wholekey.Source, to wholekey.Target, missing bool) (changed bool, err error)
+// Copier copies the contents of one key to another, and reports whether that changed the target.
+type Copier func(ctx context.Context, from wholekey.Source, to wholekey.Target, mode wholekey.CopyMode) (changed bool, err error)
 
 // copyPageSize is the number of keys that one request of a copy or a drop handles.
 const copyPageSize = 500
@@ -29,16 +28,19 @@ const copyPageSize = 500
 type copyParams struct {
 	from, after          string
 	missing, deleteExtra bool
+	maybeDeleted         bool
+	nonAtomic            bool
 	quorumOnly           bool
 	sweep                *coordinator.Sweep // shared by the source and the target
 }
 
-//nolint:dupl // the parameters of a drop merely have the same types
 var knownCopyParams = []parse.Param[copyParams]{
 	{Name: "from", Set: func(p *copyParams, v string) error { p.from = v; return nil }},
 	{Name: paramAfter, Set: func(p *copyParams, v string) error { p.after = v; return nil }},
 	{Name: schema.ParamQuorumOnly, Set: func(p *copyParams, v string) (err error) { p.quorumOnly, err = parse.Bool(v); return err }},
 	{Name: "missing", Set: func(p *copyParams, v string) (err error) { p.missing, err = parse.Bool(v); return err }},
+	{Name: "maybe_deleted", Set: func(p *copyParams, v string) (err error) { p.maybeDeleted, err = parse.Bool(v); return err }},
+	{Name: schema.ParamNonAtomic, Set: func(p *copyParams, v string) (err error) { p.nonAtomic, err = parse.Bool(v); return err }},
 	{Name: "delete", Set: func(p *copyParams, v string) (err error) { p.deleteExtra, err = parse.Bool(v); return err }},
 }
 
@@ -99,6 +101,9 @@ func checkCopy(p copyParams, to string) error {
 	if p.missing && p.deleteExtra {
 		return httpd.BadRequest("missing=true and delete=true cannot be combined: choose one of them")
 	}
+	if p.maybeDeleted && !p.missing {
+		return httpd.BadRequest("maybe_deleted=true applies only with missing=true: add that parameter, or remove this one")
+	}
 	return nil
 }
 
@@ -145,6 +150,8 @@ type keyToCopy struct {
 
 	onlyInTarget bool // the key is not in the source bucket
 	inTarget     bool // the key has already been copied to the target bucket
+	isDeleted    bool // the target bucket has only tombstones or expired data of the key
+	isListed     bool // the target bucket has some record of the key
 	oldLoad      int  // see [wholekey.Write.OldLoad]
 }
 
@@ -162,6 +169,7 @@ func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys
 	}
 	var target coordinator.ListResult
 	l = newPageListing(to, p.after, p.sweep)
+	l.Removed = p.missing
 	if slices.ContainsFunc(from.Keys, func(k coordinator.ListedKey) bool { return k.Items != 0 }) {
 		l.Detail = coordinator.DetailItemSizes // only a listing can measure the target's collections
 	}
@@ -196,7 +204,10 @@ func mergeKeyLists(from, target coordinator.ListResult, deleteExtra bool) (keys 
 		other, ok := inTarget[k.Name]
 		// While a large collection is being copied, the target key also holds a placeholder value that marks
 		// it as incomplete. So a key with both a value and items does not count as already copied.
-		keys = append(keys, keyToCopy{ListedKey: k, inTarget: ok && (other.Values == 0 || other.Items == 0), oldLoad: findOldLoad(&other)})
+		keys = append(keys, keyToCopy{
+			ListedKey: k, inTarget: ok && (other.Values == 0 || other.Items == 0), isDeleted: ok && other.IsAbsent(), isListed: ok,
+			oldLoad: findOldLoad(&other),
+		})
 		delete(inTarget, k.Name)
 	}
 	for _, k := range target.Keys {
@@ -215,6 +226,16 @@ func findOldLoad(k *coordinator.ListedKey) int {
 	return wholekey.EstimateListedLoad(k)
 }
 
+func (p *copyParams) chooseMode(k *keyToCopy) wholekey.CopyMode {
+	switch {
+	case !p.missing:
+		return wholekey.CopyAlways
+	case p.maybeDeleted || k.isListed:
+		return wholekey.CopyIfMissing
+	}
+	return wholekey.CopyIfNeverDeleted
+}
+
 // planCopy returns the write that makes a key of the target equal to that of the source.
 func (s *Service) planCopy(k *keyToCopy, p *copyParams, to string) wholekey.Write {
 	from, load := wholekey.Source{Bucket: p.from, ListedKey: k.ListedKey}, wholekey.EstimateListedLoad(&k.ListedKey)
@@ -223,7 +244,10 @@ func (s *Service) planCopy(k *keyToCopy, p *copyParams, to string) wholekey.Writ
 	}
 	w := wholekey.Write{
 		Key: kv.Key{Bucket: to, Name: k.Name}, Load: load, OldLoad: k.oldLoad,
-		Apply: func(ctx context.Context, t wholekey.Target) (bool, error) { return s.Copy(ctx, from, t, p.missing) },
+		Apply: func(ctx context.Context, t wholekey.Target) (bool, error) {
+			t.AllowsParts = p.nonAtomic
+			return s.Copy(ctx, from, t, p.chooseMode(k))
+		},
 	}
 	if !from.IsPlain() {
 		w.Source = from.Key()
@@ -270,6 +294,8 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 			out.Failed = append(out.Failed, newFailedKey(w.Key.Name, w.Err))
 		case w.Changed:
 			out.Copied++
+		case keys[i].isDeleted:
+			out.StayedDeleted++
 		default:
 			out.Same++
 		}

@@ -47,7 +47,7 @@ func TestMergeKeyLists(t *testing.T) {
 }
 
 func TestCopyPageRewindsAfterTimeout(t *testing.T) {
-	s := &Service{Copy: func(ctx context.Context, from wholekey.Source, _ wholekey.Target, _ bool) (bool, error) {
+	s := &Service{Copy: func(ctx context.Context, from wholekey.Source, _ wholekey.Target, _ wholekey.CopyMode) (bool, error) {
 		if from.Name == "slow" {
 			<-ctx.Done()
 			return false, ctx.Err()

@@ -22,7 +22,6 @@ type dropParams struct {
 	all, dryRun, quorumOnly bool
 }
 
-//nolint:dupl // the parameters of a copy merely have the same types
 var knownDropParams = []parse.Param[dropParams]{
 	{Name: "prefix", Set: func(p *dropParams, v string) error { p.prefix = v; return nil }},
 	{Name: paramAfter, Set: func(p *dropParams, v string) error { p.after = v; return nil }},

@@ -382,10 +382,14 @@ paths:
       operationId: importBucket
       tags: [buckets]
       summary: Import up to 500 lines of an export
-      description: Replaces the keys that the lines name. Send the parts of a key in order. A failed request can be repeated.
+      description: Replaces the keys that the lines name. Send all parts of a key in one request, in order. A failed request can be repeated.
       role: write
       parameters:
         - {name: line, schema: &positive {type: integer, minimum: 1}, description: The number of the first line in error messages.}
+        - &nonAtomic
+          name: non_atomic
+          schema: *bool
+          description: Also writes the keys that need several steps, between which clients see a part of them.
       requestBody: {description: One ExportLine in JSON on each line., content: {application/octet-stream: *bytes}}
       responses: {"200": {description: All lines are imported., json: ImportResult}}
       errors: [409, 413, 504, 507]
@@ -402,7 +406,9 @@ paths:
         - {name: from, required: true, schema: BucketName, description: The source bucket. The client must be allowed to read it.}
         - after
         - *quorumOnly
-        - {name: missing, schema: *bool, description: Copies only the keys that the target lacks.}
+        - {name: missing, schema: *bool, description: "Copies only the keys that the target lacks, and that were not deleted there."}
+        - {name: maybe_deleted, schema: *bool, description: Makes `missing` also copy keys whose deletion the target may have forgotten.}
+        - *nonAtomic
         - {name: delete, schema: *bool, description: Also deletes the keys that only the target has. Cannot be combined with `missing`.}
       responses: {"200": {description: The result for this page., json: CopyResult}}
       errors: [404, 413, 504]

@@ -57,6 +57,8 @@ type RestoreHeader struct {
 	// Deleted is the older form of Undelete, which release 0.3 sends. It also asks the node to restore
 	// deleted data, but cannot restore deleted lists and streams.
 	Deleted bool `json:"deleted,omitempty"`
+	// NonAtomic lets the node write a deleted key in several steps, between which clients see a part of it.
+	NonAtomic bool `json:"non_atomic,omitempty"`
 	// Finished marks the end of the restore. No records follow.
 	Finished bool `json:"over,omitempty"`
 	// Source, in the request that begins a restore, names the backup for the node to remember.

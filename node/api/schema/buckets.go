@@ -130,6 +130,8 @@ type CopyResult struct {
 	Failed  []FailedKey   `json:"failed"`
 	Next    jsontext.Text `json:"next,omitempty"`
 	Unread  []string      `json:"unread,omitempty"` // the nodes whose replicas were left out
+	// number of keys that missing=true has skipped because they were deleted in the target bucket, or have expired there
+	StayedDeleted int `json:"stayed_deleted,omitempty"`
 }
 
 // DropResult is the response to POST /drop/{bucket}, which deletes one page of keys. While More is true, the

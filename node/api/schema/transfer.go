@@ -8,6 +8,9 @@ import (
 // TransferTimeout is the server's time limit for one request to /export/ or /import/.
 const TransferTimeout = time.Minute
 
+// ParamNonAtomic is the query parameter that lets an import or a copy write a key in several steps.
+const ParamNonAtomic = "non_atomic"
+
 // MaxImportLines is the most lines that one request to /import/ may have.
 const MaxImportLines = 500
 

@@ -24,13 +24,20 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// importParams has the number of the body's first line in its file, for error messages.
-var importParams = []parse.Param[int]{{Name: "line", Set: func(n *int, v string) (err error) {
-	if *n, err = strconv.Atoi(v); err != nil || *n < 1 {
-		return httpd.BadRequest("give a line number of 1 or more")
-	}
-	return nil
-}}}
+type importParams struct {
+	firstLine int // the number of the body's first line in its file, for error messages
+	nonAtomic bool
+}
+
+var knownImportParams = []parse.Param[importParams]{
+	{Name: "line", Set: func(p *importParams, v string) (err error) {
+		if p.firstLine, err = strconv.Atoi(v); err != nil || p.firstLine < 1 {
+			return httpd.BadRequest("give a line number of 1 or more")
+		}
+		return nil
+	}},
+	{Name: schema.ParamNonAtomic, Set: func(p *importParams, v string) (err error) { p.nonAtomic, err = parse.Bool(v); return err }},
+}
 
 // numberedLine is a line with its number in the file, and its size there.
 type numberedLine struct {
@@ -45,6 +52,8 @@ type importer struct {
 
 	name   string
 	bucket bucket.Entry
+
+	allowsParts bool // see [wholekey.Target.AllowsParts]
 }
 
 // serveImport handles POST /import/{bucket}. It writes nothing if any line is invalid.
@@ -53,7 +62,7 @@ func (s *Service) serveImport(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	first, err := parse.Query(x.Query, importParams)
+	params, err := parse.Query(x.Query, knownImportParams)
 	if err != nil {
 		return err
 	}
@@ -78,9 +87,9 @@ func (s *Service) serveImport(x *httpd.Exchange) error {
 		return err
 	}
 	defer x.Leave()
-	im := &importer{Service: s, name: name}
+	im := &importer{Service: s, name: name, allowsParts: params.nonAtomic}
 	im.bucket, _ = s.Buckets().Get(name)
-	byKey, err := im.parseLines(body, max(1, first))
+	byKey, err := im.parseLines(body, max(1, params.firstLine))
 	if err != nil {
 		return err
 	}
@@ -117,6 +126,9 @@ func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]num
 			}
 			if err != nil {
 				return nil, httpd.BadRequest(fmt.Sprintf("line %d: %v", number, err))
+			}
+			if line.Part > 0 && byKey[line.Key] == nil && !im.allowsParts { // the key's earlier parts were in another request
+				return nil, addSubject(fmt.Sprintf("line %d", number), wholekey.ErrNeedsParts)
 			}
 			byKey[line.Key] = append(byKey[line.Key], numberedLine{line, number, len(text)})
 		}
@@ -216,6 +228,7 @@ func (im *importer) importKey(ctx context.Context, t wholekey.Target, lines []nu
 			for n < len(lines) && lines[n].Part > 0 {
 				n++
 			}
+			t.AllowsParts = im.allowsParts
 			err = im.replaceKey(ctx, t, lines[:n], &counts)
 		} else {
 			err = im.extendKey(ctx, t.Key, lines[0].Line)

@@ -30,6 +30,14 @@ func (c *backupCluster) createBackup(flags ...string) (out createdBackup) {
 	return out
 }
 
+func (c *backupCluster) createIncompleteBackup() (out createdBackup) {
+	c.t.Helper()
+	r := c.try("backup", "create", c.repository, "-o", "json")
+	expectOutcome(c.t, r, 1, "is incomplete")
+	c.check(json.Unmarshal([]byte(r.out), &out))
+	return out
+}
+
 func expectOutcome(t *testing.T, r result, code int, text string) {
 	t.Helper()
 	if r.code != code || !strings.Contains(r.out+r.err, text) {
@@ -77,10 +85,8 @@ func TestSmallBucketStopsNoOther(t *testing.T) {
 	putAll("orders/", "bad")
 	c.check(c.nodes[2].Close())
 	expectOutcome(t, c.try("backup", "restore", c.repository, "--rewind", "--at", before.ID, "--bucket=orders"), 0, "overwrote 30,")
-	var during createdBackup
-	r := c.try("backup", "create", c.repository, "-o", "json")
-	if c.check(json.Unmarshal([]byte(r.out), &during)); r.code != 1 || during.Complete || during.Keys != 2*keys {
-		t.Errorf("the backup without a node is %+v, with exit code %d", during, r.code)
+	if during := c.createIncompleteBackup(); during.Complete || during.Keys != 2*keys {
+		t.Errorf("the backup without a node is %+v", during)
 	}
 	target.run("backup", "restore", c.repository, "--bucket=orders")
 	expectOutcome(t, target.try("backup", "restore", c.repository, "--bucket=locks"), 1, "is incomplete")

@@ -225,7 +225,7 @@ func (h *history) interruptMajority() {
 	complete := h.recordBackup()
 	h.check(errors.Join(h.nodes[1].Close(), h.nodes[2].Close()))
 	incomplete := *complete
-	incomplete.at, incomplete.isIncomplete = h.createBackup().ID, true
+	incomplete.at, incomplete.isIncomplete = h.createIncompleteBackup().ID, true
 	h.restartNodes(1, 2)
 	h.awaitPoint()
 	h.stopFollower()

@@ -127,7 +127,7 @@ func (h *history) damagePoint(p pastPoint) pastPoint {
 func (h *history) checkKeyCount(p pastPoint) {
 	var got createdBackup
 	r := starling(h.t, "", "backup", "verify", p.repository, "--at="+p.at, "-o", "json")
-	if err := json.Unmarshal([]byte(r.out), &got); err != nil || r.code != 0 || got.Complete == p.isIncomplete ||
+	if err := json.Unmarshal([]byte(r.out), &got); err != nil || (r.code != 0) != p.isIncomplete || got.Complete == p.isIncomplete ||
 		got.Complete && (got.Keys < p.minKeys || got.Keys > p.maxKeys) {
 		h.t.Fatalf("verify --at %s: %+v, want %d to %d keys; incomplete: %t", p.at, r, p.minKeys, p.maxKeys, p.isIncomplete)
 	}
@@ -206,12 +206,12 @@ func (h *history) checkNewCluster(p pastPoint, s keySelection) {
 
 func (h *history) checkUndelete(p pastPoint, s keySelection) {
 	h.deleteKeys(s)
-	h.checkRestore(h.backupCluster, p, s, "--deleted")
+	h.checkRestore(h.backupCluster, p, s, "--deleted", "--non-atomic")
 }
 
 func (h *history) checkOtherBucket(p pastPoint, s keySelection) {
 	target, got := fmt.Sprint("copy", h.random.Uint32()), make(visibleData)
-	if _, isWhole := h.restorePoint(h.backupCluster, p, s, "--into="+target); isWhole {
+	if _, isWhole := h.restorePoint(h.backupCluster, p, s, "--into="+target, "--non-atomic"); isWhole {
 		h.parseExport(got, s.bucket, h.try("export", target))
 		h.expectData(got, s.replaceKeys(nil, p.data))
 	}

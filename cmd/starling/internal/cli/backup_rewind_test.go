@@ -232,7 +232,7 @@ func TestBulkToolsKeepValueTTL(t *testing.T) {
 		c.run("bucket", "set", bucket+"-copy", "--policy=lww")
 		c.run("bucket", "copy", bucket, bucket+"-copy")
 		c.run("bucket", "delete", bucket, "--with-keys", "--yes")
-		c.restore(at, "--bucket="+bucket, "--deleted")
+		c.restore(at, "--bucket="+bucket, "--deleted", "--non-atomic")
 		c.expectExport("after a restore of deleted keys", bucket, want)
 		c.run("bucket", "copy", bucket+"-copy", bucket)
 		c.expectExport("after two copies", bucket, want)

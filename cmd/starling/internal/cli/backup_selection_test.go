@@ -152,7 +152,7 @@ func TestRestoreIntoAnotherBucket(t *testing.T) {
 		"plain": "new-plain", "latest": "new-latest", "homed": "new-homed", "redis-0~slot": "redis-9~one", "redis-8~one": "redis-1~slot",
 	}
 	for from, into := range targets {
-		flags := []string{"--bucket=" + from, "--into=" + into}
+		flags := []string{"--bucket=" + from, "--into=" + into, "--non-atomic"}
 		if got := c.previewAndRestore(flags...); !slices.Equal(got.Created, []string{into}) || len(got.Changed) > 0 {
 			t.Errorf("%q: %+v", flags, got)
 		}
@@ -240,7 +240,7 @@ func TestRestoreIntoKeepsPermanentSibling(t *testing.T) {
 	c.run("bucket", "set", "carts", "--ttl=1h")
 	c.run("put", "carts/ann", "temporary", "--blind")
 	c.createBackup()
-	c.restore("--bucket=carts", "--into=copy")
+	c.restore("--bucket=carts", "--into=copy", "--non-atomic")
 	if got := c.try("export", "copy"); strings.Count(got.out, `"data"`) != 2 || strings.Count(got.out, `"expires"`) != 1 {
 		t.Errorf("%+v, want two values, of which one expires", got)
 	}

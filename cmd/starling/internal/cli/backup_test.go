@@ -322,7 +322,7 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 			// restore.
 			c.run("repair")
 			c.check(c.nodes[2].Close())
-			if got := c.restore("--deleted"); int(got.RestoreResult.Restored) != len(skipped.Deleted) || len(got.Changed)+len(got.Deleted) > 0 {
+			if got := c.restore("--deleted", "--non-atomic"); int(got.RestoreResult.Restored) != len(skipped.Deleted) || len(got.Changed)+len(got.Deleted) > 0 {
 				t.Errorf("restored %d of %d records; changed: %.10q", got.RestoreResult.Restored, len(skipped.Deleted), got.Changed)
 			}
 			c.expectContents("after the restore", keys, want)
@@ -624,7 +624,7 @@ func TestBackupOfLongNames(t *testing.T) {
 	if got := c.listSet("plain/long"); len(got) > 0 {
 		t.Errorf("%d members are left after their removal", len(got))
 	}
-	c.restore("--deleted")
+	c.restore("--deleted", "--non-atomic")
 	check(c)
 
 	other := startBackupCluster(t, node.RepairOptions{})

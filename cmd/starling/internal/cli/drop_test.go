@@ -64,7 +64,7 @@ func TestBulkCommandsWithLongNames(t *testing.T) {
 	}
 	c.run("bucket", "set", "b", "--policy=lww")
 	for _, want := range []string{"copied 2, identical 0, failed 0", "copied 0, identical 2, failed 0"} {
-		if out := c.run("bucket", "copy", "redis-8~one", "b"); !strings.Contains(out, want) {
+		if out := c.run("bucket", "copy", "redis-8~one", "b", "--non-atomic"); !strings.Contains(out, want) {
 			t.Errorf("copy: %s, want %s", out, want)
 		}
 	}

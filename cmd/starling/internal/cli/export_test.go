@@ -173,7 +173,7 @@ func (n *exportNode) checkHTTPRoundTrip(t *rapid.T, from, to string) {
 	}
 	file := n.mustRun(t, "", "export", from)
 	for range rapid.IntRange(1, 2).Draw(t, "imports") {
-		n.mustRun(t, file, "import", "-", "--bucket", to)
+		n.mustRun(t, file, "import", "-", "--bucket", to, "--non-atomic")
 	}
 	for _, key := range keys {
 		if want, got := n.readOverHTTP(t, from, key), n.readOverHTTP(t, to, key); !slices.Equal(got, want) {
@@ -282,11 +282,13 @@ func (n *exportNode) testLargeKeys(t *testing.T) {
 	}
 	file := n.mustRun(t, "", "export", "redis-8~one")
 	lines := strings.SplitAfter(file, "\n")
-	if r := n.run(strings.Join(lines[:4], ""), "import", "-", "--bucket", "redis-9~one"); !strings.Contains(r.err, "truncated after line 4") {
+	r := n.run(strings.Join(lines[:4], ""), "import", "-", "--bucket", "redis-9~one", "--non-atomic")
+	if !strings.Contains(r.err, "truncated after line 4") {
 		t.Errorf("a truncated export: %+v", r)
 	}
-	n.mustRun(t, file, "import", "-", "--bucket", "redis-9~one")
-	n.request(t, "POST", "/import/redis-9~one", strings.Join(lines[2:3], "")+strings.Join(lines[6:9], "")) //nolint:bodyclose // it is closed
+	n.mustRun(t, file, "import", "-", "--bucket", "redis-9~one", "--non-atomic")
+	//nolint:bodyclose // it is closed
+	n.request(t, "POST", "/import/redis-9~one?non_atomic=true", strings.Join(lines[2:3], "")+strings.Join(lines[6:9], ""))
 	n.compareRedis(t, append(redisReads, []any{"GET", "z99"})...)
 
 	var page struct {
@@ -404,7 +406,7 @@ func TestExportOneKey(t *testing.T) {
 func (n *exportNode) reimport(t *testing.T, bucket, properties, lines string) string {
 	t.Helper()
 	header := fmt.Sprintf(`{"type":"header","format":"starling-export","version":1,"bucket":%q,"properties":%s}`, bucket, properties)
-	n.mustRun(t, header+"\n"+lines+`{"type":"end"}`, "import", "-")
+	n.mustRun(t, header+"\n"+lines+`{"type":"end"}`, "import", "-", "--non-atomic")
 	exported := strings.SplitAfter(n.mustRun(t, "", "export", bucket), "\n")
 	return strings.Join(exported[1:len(exported)-2], "")
 }

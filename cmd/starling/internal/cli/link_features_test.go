@@ -192,7 +192,7 @@ var linkedFeatures = []struct{ name, script string }{
 		east bucket set $B --ttl=1h
 		west join
 		east POST /import/$B {"key":"a","type":"value","values":[{"data":"v"}]}\n{"key":"b","type":"set","members":["m"]} !! line 2
-		east POST /import/$B {"key":"two","type":"value","values":[{"data":"v"},{"data":"w"}]}
+		east POST /import/$B?non_atomic=true {"key":"two","type":"value","values":[{"data":"v"},{"data":"w"}]}
 		east PUT /kv/$B-old/a v
 		east PUT /kv/$B-old/ttl?ttl=2h v
 		east set add $B-old/s m
@@ -213,7 +213,7 @@ var linkedFeatures = []struct{ name, script string }{
 		east POST /import/$B {"key":"s","type":"set","members":["m"],"expires":"2099-01-01T00:00:00Z"} !! delete the key
 		east POST /import/$B {"key":"s","type":"set","members":["m"]}
 		east hash set $B-old/h f=milk
-		east bucket copy $B-old $B --missing
+		east bucket copy $B-old $B --missing --maybe-deleted
 		east converge
 		west GET /hash/$B/h => milk
 		east bucket set $B-old --ttl=1h

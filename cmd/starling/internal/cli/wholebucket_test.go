@@ -98,9 +98,10 @@ func (c *backupCluster) testRollback() {
 	c.run("backup", "create", c.repository)
 	c.runLines("put carts/k1 bad", "put carts/k2 bad", "put carts/k2 good --blind", "put carts/k3 b", "put carts/k4 bad --blind",
 		"set add carts/k4 bad")
-	c.run("backup", "restore", c.repository, "--bucket=carts", "--into=old")
+	c.run("backup", "restore", c.repository, "--bucket=carts", "--into=old", "--non-atomic")
 	for _, want := range []string{"copied 4, identical 0", "copied 0, identical 4"} {
-		if out, after := c.runLines("bucket copy old carts"), c.exportLines("carts"); !strings.HasPrefix(out, want) || after != before {
+		out, after := c.runLines("bucket copy old carts --non-atomic"), c.exportLines("carts")
+		if !strings.HasPrefix(out, want) || after != before {
 			c.t.Errorf("%swant %s; the bucket has\n%swant\n%s", out, want, after, before)
 		}
 	}

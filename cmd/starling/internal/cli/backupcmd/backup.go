@@ -202,6 +202,8 @@ type backupRestoreCmd struct {
 	Deleted bool `help:"Also restore the data that was deleted since the backup."`
 	DryRun  bool `help:"Report what the restore would do, and write nothing."`
 
+	NonAtomic bool `needs:"deleted,into" excludes:"rewind" help:"With --deleted or --into: also write keys that need several steps."`
+
 	OnlyLost   bool `help:"Restore only the data that was lost from a newer backup, which was restored before."`
 	WithTokens bool `help:"Also restore the access tokens, except revoked ones. Needs the cluster secret or an admin token."`
 }
@@ -319,7 +321,7 @@ func (c *backupRestoreCmd) restore(
 		return out, err
 	}
 	target.SetRestoreSource(options.Manifest, options.Deleted)
-	target.Into, target.DryRun = options.TargetBucket, c.DryRun
+	target.Into, target.DryRun, target.NonAtomic = options.TargetBucket, c.DryRun, c.NonAtomic
 	restored, suspended, err := target.ProbeMembers(ctx)
 	if err != nil {
 		return out, err
@@ -438,6 +440,9 @@ func explainFailures(got repository.RestoreResult) error {
 		return nil
 	}
 	remedy := "run the same command again once the cluster is healthy"
+	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return strings.Contains(f.Err.Error(), "--non-atomic") }) {
+		remedy = "run the same command with --non-atomic, if clients may see the listed keys partly written"
+	}
 	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return errors.Is(f.Err, repository.ErrMixedList) }) {
 		remedy = "delete these lists and streams, and run the same command with --deleted --only-lost"
 	}

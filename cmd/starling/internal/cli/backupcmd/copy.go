@@ -24,8 +24,11 @@ type BucketCopyCmd struct {
 
 	From    string `arg:"" help:"The source bucket."`
 	To      string `arg:"" help:"The target bucket. If it has no keys, create it first with starling bucket set."`
-	Missing bool   `xor:"keys" help:"Copy only keys that TO lacks, including keys that were deleted there."`
+	Missing bool   `xor:"keys" help:"Copy only keys that TO lacks, and that were not deleted there."`
 	Delete  bool   `xor:"keys" help:"Delete the keys in TO that FROM lacks."`
+
+	MaybeDeleted bool `needs:"missing" help:"With --missing: also copy keys whose deletion TO may have forgotten."`
+	NonAtomic    bool `help:"Also write keys that need several steps, between which clients see a part of them."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -48,6 +51,8 @@ type copyResult struct {
 	Deleted  int            `json:"deleted"`
 	Failed   int            `json:"failed"`
 	Failures []base.Failure `json:"failures,omitempty"`
+
+	StayedDeleted int `json:"stayed_deleted,omitempty"` // see [schema.CopyResult]
 }
 
 // copyPageTimeout limits a request to copy one page of keys. It is longer than the node's own time limit for
@@ -73,7 +78,7 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 		})
 		out.addPage(page)
 		unread.Add(page.Unread)
-		progress.Add(page.Copied + page.Same + page.Deleted + len(page.Failed))
+		progress.Add(page.Copied + page.Same + page.StayedDeleted + page.Deleted + len(page.Failed))
 		after = string(page.Next)
 	}
 	progress.Close()
@@ -97,12 +102,20 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 
 // pagePath returns the request path that copies the next page of keys. The page starts after the given key.
 func (c *BucketCopyCmd) pagePath(after string) string {
-	return fmt.Sprintf("/copy/%s?from=%s&after=%s&missing=%t&delete=%t",
+	path := fmt.Sprintf("/copy/%s?from=%s&after=%s&missing=%t&delete=%t",
 		kv.EscapeName(c.To), kv.EscapeName(c.From), kv.EscapeName(after), c.Missing, c.Delete) + c.QuerySuffix()
+	if c.MaybeDeleted {
+		path += "&maybe_deleted=true"
+	}
+	if c.NonAtomic {
+		path += "&" + schema.ParamNonAtomic + "=true"
+	}
+	return path
 }
 
 func (r *copyResult) addPage(page schema.CopyResult) {
 	r.Copied, r.Same, r.Deleted, r.Failed = r.Copied+page.Copied, r.Same+page.Same, r.Deleted+page.Deleted, r.Failed+len(page.Failed)
+	r.StayedDeleted += page.StayedDeleted
 	for _, f := range page.Failed {
 		r.Failures = append(r.Failures, base.Failure{Key: kv.Key{Bucket: r.From, Name: string(f.Key)}.String(), Error: f.Error})
 	}
@@ -114,6 +127,9 @@ func printCopyResult(p *base.Page, r copyResult, missing bool) {
 		same = "already present"
 	}
 	line := fmt.Sprintf("copied %s, %s %s", humanize.Comma(int64(r.Copied)), same, humanize.Comma(int64(r.Same)))
+	if r.StayedDeleted > 0 {
+		line += ", skipped as deleted in the target " + humanize.Comma(int64(r.StayedDeleted))
+	}
 	if r.Deleted > 0 {
 		line += ", deleted " + humanize.Comma(int64(r.Deleted))
 	}

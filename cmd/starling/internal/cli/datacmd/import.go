@@ -33,6 +33,8 @@ type ImportCmd struct {
 	Sync     *bool         `negatable:"" help:"Wait for fsync before acknowledging. --no-sync does not wait."`
 	Timeout  time.Duration `placeholder:"TIME" help:"Time limit for each attempt."`
 
+	NonAtomic bool `help:"Also write keys that need several steps, between which clients see a part of them."`
+
 	Rows  rowImportFlags   `embed:"" group:"from-rows"`
 	Redis redisImportFlags `embed:"" group:"from-redis"`
 }
@@ -104,6 +106,9 @@ type importer struct {
 func (c *ImportCmd) Run(ctx context.Context, env *base.Env) error {
 	if c.Rows.isGiven() && !isFile(string(c.Dir)) {
 		return base.Usagef("the source does not exist or is not a file: with --key-field, give a CSV or JSON file, or - for standard input")
+	}
+	if c.NonAtomic && !isFile(string(c.Dir)) {
+		return base.Usagef("--non-atomic applies only to an export, CSV or JSON: give such a file, or remove the flag")
 	}
 	if redisimport.IsURL(string(c.Dir)) || c.Redis != (redisImportFlags{}) {
 		return c.importRedis(ctx, env, string(c.Dir))

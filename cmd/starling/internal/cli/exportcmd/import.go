@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/rowfile"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -48,6 +49,8 @@ type Import struct {
 
 	Path   string // a file, or "-" for standard input
 	Bucket string // the target; empty for the bucket that the export names
+	// NonAtomic allows keys that need several writes.
+	NonAtomic bool
 
 	Rows *rowfile.Options // nil if the file is an export
 }
@@ -130,7 +133,7 @@ func (c Import) importFrom(ctx context.Context, env *base.Env, in io.Reader, key
 		return err
 	}
 	progress := base.NewProgress(env, "imported", "keys", keys)
-	err = nodes.sendBatches(ctx, from, out.Bucket, func(done schema.ImportResult) {
+	err = nodes.sendBatches(ctx, &batcher{from: from, allowsParts: c.NonAtomic}, out.Bucket, func(done schema.ImportResult) {
 		out.Keys, out.Expired = out.Keys+done.Keys, out.Expired+done.Expired
 		progress.Add(done.Keys + done.Expired)
 	})
@@ -199,6 +202,8 @@ type batcher struct {
 	from    *source
 	pending []sourceLine // read, but not yet imported
 	isAtEnd bool
+
+	allowsParts bool // a key may span requests, and the nodes may write it in several steps
 }
 
 // fillBatch returns the body of the next request, and the position in the input of each of its lines. The lines stay pending.
@@ -211,6 +216,9 @@ func (b *batcher) fillBatch(maxLines int) (body []byte, numbers []int, err error
 		}
 		line := b.pending[len(numbers)]
 		if body != nil && !hasRoom(len(body), len(numbers), maxLines, line) {
+			if line.part > 0 && !b.allowsParts {
+				return nil, nil, base.Usagef("line %d: %w", line.number, base.StripErrorCode(wholekey.ErrNeedsParts))
+			}
 			return body, numbers, nil
 		}
 		body, numbers = append(append(body, line.text...), '\n'), append(numbers, line.number)
@@ -236,8 +244,11 @@ func (b *batcher) readLine() error {
 //
 // A node slows down by itself, but a request may then take longer than its time limit, and a node of release 0.7 fails it
 // instead. The same request would fail again, so the retry has a quarter of the lines. Later requests grow again.
-func (c *cluster) sendBatches(ctx context.Context, from *source, name string, report func(schema.ImportResult)) error {
-	b := batcher{from: from}
+func (c *cluster) sendBatches(ctx context.Context, b *batcher, name string, report func(schema.ImportResult)) error {
+	path := "/import/" + name
+	if b.allowsParts {
+		path += "?" + schema.ParamNonAtomic + "=true"
+	}
 	for maxLines := batchLines; ; maxLines = min(maxLines+maxLines/4+1, batchLines) {
 		body, numbers, err := b.fillBatch(maxLines)
 		if err != nil || body == nil {
@@ -250,7 +261,7 @@ func (c *cluster) sendBatches(ctx context.Context, from *source, name string, re
 				maxLines = max(len(numbers)/4, 1)
 				body, numbers, _ = b.fillBatch(maxLines) // this reads no further line, so it cannot fail
 			}
-			last = c.send(ctx, http.MethodPost, url+"/import/"+name, body, &done)
+			last = c.send(ctx, http.MethodPost, url+path, body, &done)
 			return last
 		}); err != nil {
 			return renumberError(base.StripErrorCode(err), numbers)

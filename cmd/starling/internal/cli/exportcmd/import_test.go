@@ -41,7 +41,8 @@ func TestImportShrinksRequests(t *testing.T) {
 		node, caller, keys := new(slowNode), base.NewCaller(""), 0
 		caller.HTTPClient = &http.Client{Transport: node}
 		nodes := &cluster{urls: []string{"http://n1.invalid"}, attempts: 3, stderr: io.Discard}
-		err = nodes.sendBatches(base.WithCaller(t.Context(), caller), from, "b", func(done schema.ImportResult) { keys += done.Keys })
+		err = nodes.sendBatches(base.WithCaller(t.Context(), caller), &batcher{from: from}, "b",
+			func(done schema.ImportResult) { keys += done.Keys })
 		if isSame := node.imported.String() == lines.String(); err != nil || keys != 1000 || !isSame {
 			t.Errorf("imported %d keys, each once and in order: %t, error %v", keys, isSame, err)
 		}
