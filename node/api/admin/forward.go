@@ -56,23 +56,7 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 		return unreachableError(string(name), err)
 	}
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
-	request := fmt.Appendf(nil, "%s %s%s", x.Method(), chooseVersion(x, path), path)
-	if len(x.Query) > 0 {
-		request = append(append(request, '?'), x.Query...)
-	}
-	request = append(request, " HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"...)
-	if !x.Visitor().IsLocal() { // the other node must check the token, even if its own machine needs none
-		request = append(request, "Forwarded: for=unknown\r\n"...)
-	}
-	for name, value := range x.Header.All() {
-		if slices.Contains(forwardedHeaders, string(name)) {
-			request = fmt.Appendf(request, "%s: %s\r\n", name, value)
-		}
-	}
-	if x.Header.IsPut() {
-		request = fmt.Appendf(request, "Content-Length: %d\r\n", len(body))
-	}
-	request = append(request, "\r\n"...)
+	request := formatForwardedHead(x, path, len(body))
 	x.Attempted = true // from here on, the other node may carry out the request even if no response arrives
 	if _, err := (&net.Buffers{request, body}).WriteTo(conn); err != nil {
 		cancel()
@@ -96,6 +80,27 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 		cancel()
 	}
 	return nil
+}
+
+// formatForwardedHead returns the request line and the headers that the other node receives.
+func formatForwardedHead(x *httpd.Exchange, path []byte, bodyLength int) []byte {
+	request := fmt.Appendf(nil, "%s %s%s", x.Method(), chooseVersion(x, path), path)
+	if len(x.Query) > 0 {
+		request = append(append(request, '?'), x.Query...)
+	}
+	request = append(request, " HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"...)
+	if !x.Visitor().IsLocal() { // the other node must check the token, even if its own machine needs none
+		request = append(request, "Forwarded: for=unknown\r\n"...)
+	}
+	for name, value := range x.Header.All() {
+		if slices.Contains(forwardedHeaders, string(name)) {
+			request = fmt.Appendf(request, "%s: %s\r\n", name, value)
+		}
+	}
+	if x.Header.IsPut() {
+		request = fmt.Appendf(request, "Content-Length: %d\r\n", bodyLength)
+	}
+	return append(request, "\r\n"...)
 }
 
 // chooseVersion returns the prefix that a forwarded path needs to keep the request's version.
