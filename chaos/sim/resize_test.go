@@ -42,10 +42,15 @@ func playResizeScene(t *testing.T, nodes, database int, play func(*resizeScene),
 
 func (s *resizeScene) raiseN() {
 	s.t.Helper()
+	s.setN(s.owners[0], 5)
+}
+
+func (s *resizeScene) setN(m *machine, n int) {
+	s.t.Helper()
 	s.wait(time.Second)
-	s.mustRun(s.owners[0], func(ctx context.Context, _ *coordinator.Coordinator) error {
-		change := bucket.Change{Properties: bucket.Properties{N: 5}, KeepPolicy: true, Home: true}
-		_, err := s.owners[0].process.PutBucket(ctx, s.databases[s.database], change)
+	s.mustRun(m, func(ctx context.Context, _ *coordinator.Coordinator) error {
+		change := bucket.Change{Properties: bucket.Properties{N: n}, KeepPolicy: true, Home: true}
+		_, err := m.process.PutBucket(ctx, s.databases[s.database], change)
 		return err
 	})
 }
@@ -197,6 +202,50 @@ func TestDeposedHomeAfterNewN(t *testing.T) {
 		_ = s.callCoordinator(s.preferAsHome(second), readAtHome) // fails if the node learns that it was deposed in turn
 		s.expectReply(second, "2", "INCR", key.Name)
 	})
+}
+
+// TestHomeReadsTheNewMajority leaves an uncommitted increment on two of five replicas, and lowers n to 3. Those two then form a
+// majority from which reads will take the increment as committed, so the home must not compute its next write without it.
+func TestHomeReadsTheNewMajority(t *testing.T) {
+	for _, hasEqualLeaves := range []bool{true, false} {
+		playResizeScene(t, 5, ungroupedDB, func(s *resizeScene) {
+			key, first, second := s.findKey(s.database, "counter"), s.owners[0], s.owners[2]
+			s.raiseN()
+			s.waitForNewN()
+			readAt := func(home *machine) {
+				s.mustRun(s.preferAsHome(home), func(ctx context.Context, c *coordinator.Coordinator) error {
+					_, err := c.Get(ctx, coordinator.Get{Key: key, Exact: true})
+					return err
+				})
+			}
+			readAt(first)
+			if !hasEqualLeaves { // the second home misses a write in the key's leaf, and so reads the key from a quorum
+				s.net.Cut(linksBetween(first, second)...)
+				s.expectReply(first, "1", "INCR", s.findInSameLeaf(key).Name)
+				s.wait(time.Second)
+			}
+			s.net.Cut(linksBetween(first, s.owners[2:]...)...)
+			if reply, ok := s.callDirectly(s.preferAsHome(first), s.database, "INCRBY", key.Name, "10"); ok {
+				s.t.Fatalf("two of five replicas have committed an increment: %q", reply)
+			}
+			reconnect := s.net.Cut(linksBetween(s.owners[1], second)...)
+			readAt(second)
+			reconnect()
+			s.setN(second, 3)
+			if r, _, err := second.process.Replica().Inspect(key); err != nil || !r.Absent() {
+				s.t.Fatalf("a repair has delivered the increment too early: %v", err)
+			}
+			s.expectReply(second, "11", "INCR", key.Name)
+		}, func(s *resizeScene) { s.plan.Repairs.Exchange = time.Hour })
+	}
+}
+
+func (s *resizeScene) findInSameLeaf(key kv.Key) kv.Key {
+	for i := 0; ; i++ {
+		if other := s.findKey(s.database, strconv.Itoa(i)); other.Leaf() == key.Leaf() {
+			return other
+		}
+	}
 }
 
 // TestFormerHomeReturnsEmpty moves idle partitions away from their homes, which drop the data. A higher n then makes

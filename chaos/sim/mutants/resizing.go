@@ -2,6 +2,9 @@ package main
 
 // resizeBugs lists bugs in how homes treat idle keys whose replicas have changed.
 func resizeBugs() []plantedBug {
+	// A home catches up again under a new n, unless it runs release 0.8. That would hide two of the bugs.
+	const terms = "coordinator/internal/home/terms.go"
+	keepCatchUps := []edit{{terms, " + uint64(hr.pl.N)", ""}, {terms, "b.n == hr.pl.N && ", ""}}
 	return []plantedBug{
 		{
 			name: "a home does not copy records of another n", breaks: "a linearizable bucket's n can change at any time",
@@ -44,6 +47,21 @@ func resizeBugs() []plantedBug {
 			file: "internal/bucket/migration/migration.go",
 			old:  "if e.HasHomes {",
 			new:  "if false {",
+			and:  keepCatchUps,
+		},
+		{
+			name: "a catch-up counts for another n", breaks: "a linearizable bucket's n can change at any time",
+			pkg: "./chaos/sim", test: "TestHomeReadsTheNewMajority",
+			file: "coordinator/internal/home/terms.go",
+			old:  " + uint64(hr.pl.N)",
+			new:  "",
+		},
+		{
+			name: "equal leaves count for another n", breaks: "a linearizable bucket's n can change at any time",
+			pkg: "./chaos/sim", test: "TestHomeReadsTheNewMajority",
+			file: "coordinator/internal/home/terms.go",
+			old:  "b.n == hr.pl.N && ",
+			new:  "",
 		},
 		{
 			name: "a term outlasts the move of its data to another node", breaks: "a home has every committed change",
@@ -51,6 +69,7 @@ func resizeBugs() []plantedBug {
 			file: "coordinator/internal/home/terms.go",
 			old:  "case t.view.Digest() == view.Digest():",
 			new:  "case true:",
+			and:  keepCatchUps,
 		},
 	}
 }

@@ -232,7 +232,7 @@ func (hr *homeRequest) prepareKey(ctx context.Context) error {
 	if _, grouped := hr.key.Group(); grouped && !hr.caughtUp {
 		// Remember that this key is up to date. Requests for other keys of its group need to know that, and
 		// cannot tell from this key's record, because they do not read it.
-		hr.sq.homes.markCaughtUp(hr.key, hr.epoch)
+		hr.markCaughtUp()
 	}
 	hr.caughtUp, hr.seenLog = true, &own
 	hr.noteExpiry(own)

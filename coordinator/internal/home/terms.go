@@ -32,8 +32,8 @@ type homeState struct {
 	// takeovers outlasts the terms: see [Sequencer.ListUnstableHomes].
 	takeovers map[ring.Partition]takeoverHistory
 	// caughtUp and caughtUpOlder cache which keys this node, as leader, has already brought up to date from a
-	// quorum. They map a key's hash to the leadership term in which that happened. A key that was written in
-	// the current term needs no entry, because its record shows the term.
+	// quorum. They map a key's hash to the leadership term in which that happened: see [homeRequest.hashWithN]. A key
+	// that was written in the current term needs no entry, because its record shows the term.
 	//
 	// When caughtUp is full, it replaces caughtUpOlder. An evicted key is just read from a quorum again.
 	caughtUp, caughtUpOlder map[uint64]uint64
@@ -76,6 +76,7 @@ func (t *term) nextStep() uint64 { return t.steps.Add(1) }
 // term.
 type bucketInTerm struct {
 	equal leafSet // Merkle leaves on which this node matched a quorum; its copies of their keys are up to date
+	n     int     // the replication factor of that quorum
 	since time.Time
 	// The home has caught up with the keys up to the name comparedUpTo, or with all keys: see keycount.go.
 	comparedUpTo string
@@ -205,9 +206,16 @@ func (h *homeState) endTerm(p ring.Partition, epoch uint64) {
 	}
 }
 
-// markCaughtUp records that this node has merged a key from a quorum during the leadership term with the
-// given epoch.
-func (h *homeState) markCaughtUp(key kv.Key, epoch uint64) {
+// hashWithN identifies a catch-up with key under the bucket's current n. A catch-up under another n does not count:
+//
+//  1. A deposed home leaves an uncommitted write on a majority of the new replicas, but on none that this home has read.
+//  2. This home computes a write without it, and that write is delayed.
+//  3. The migration ends, and a read takes the first write as committed. The second then replaces it.
+func (hr *homeRequest) hashWithN(key kv.Key) uint64 { return key.Hash() + uint64(hr.pl.N) }
+
+// markCaughtUp records that this node has merged the request's key from a quorum during the request's term.
+func (hr *homeRequest) markCaughtUp() {
+	h, hash := &hr.sq.homes, hr.hashWithN(hr.key)
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if len(h.caughtUp) >= maxCaughtUp {
@@ -216,7 +224,7 @@ func (h *homeState) markCaughtUp(key kv.Key, epoch uint64) {
 	if h.caughtUp == nil {
 		h.caughtUp = make(map[uint64]uint64)
 	}
-	h.caughtUp[key.Hash()] = epoch
+	h.caughtUp[hash] = hr.epoch
 }
 
 // isGroupCaughtUp reports whether this node has an up-to-date copy of the replicated log that the request's
@@ -232,10 +240,10 @@ func (hr *homeRequest) isGroupCaughtUp() bool {
 // trees.
 func (hr *homeRequest) isCaughtUp(key kv.Key) bool {
 	t, h := hr.term, &hr.sq.homes
-	if b, _ := t.bucketState(key.Bucket); b.equal.has(key.Leaf()) && !hr.needsAllReceipts(key) {
+	if b, _ := t.bucketState(key.Bucket); b.n == hr.pl.N && b.equal.has(key.Leaf()) && !hr.needsAllReceipts(key) {
 		return true
 	}
-	hash := key.Hash()
+	hash := hr.hashWithN(key)
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.caughtUp[hash] == t.epoch || h.caughtUpOlder[hash] == t.epoch
