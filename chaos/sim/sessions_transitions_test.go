@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/internal/session"
 	"github.com/starling-kv/starling/internal/tablesync"
+	"github.com/starling-kv/starling/kv"
 )
 
 // A removed node may keep running. The removal must not finish while that node serves sessions by itself, because the
@@ -59,6 +60,34 @@ func TestWriteAtAHomePassesEarlierMarks(t *testing.T) {
 		s.enableHomesExceptAtC()
 		s.writeAndReadAtC()
 	})
+}
+
+// The home cannot adopt a clock that is two minutes ahead, so the cut-off replica holds a mark that is later than the home's tokens.
+// Either the switch must wait for that replica, or the replica must not serve the bucket by itself.
+func TestSwitchToHomesNeedsNoClocks(t *testing.T) {
+	for _, name := range []string{questionKey.Bucket, "redis-0~one"} {
+		playSessionScene(t, 3, func(s *sessionScene) {
+			var ann sessionUser
+			key := kv.Key{Bucket: name, Name: questionKey.Name}
+			replicas, _ := s.w.splitByOwnership(key)
+			home, fast, unaware := replicas[0], replicas[1], replicas[2]
+			fast.advanceClock(55 * time.Second)
+			fast.process.Clock().Adopt(fast.process.Clock().Now() + kv.Instant((55 * time.Second).Milliseconds()))
+			s.w.wait(session.Interval + time.Second)
+			s.cutLinks(unaware, home, fast)
+			_ = s.w.runCall("turn homes on", func(ctx context.Context) error {
+				ctx, cancel := context.WithTimeout(ctx, time.Second)
+				defer cancel()
+				_, err := home.process.PutBucket(ctx, name, bucket.Change{Home: true})
+				return err
+			})
+			if b, _ := home.process.Buckets().Get(name); b.HasHomes != (name != questionKey.Bucket) {
+				s.t.Fatalf("bucket %s: HasHomes is %t while a member is cut off", name, b.HasHomes)
+			}
+			s.mustWrite(&ann, home, key)
+			_ = s.tryRead(&ann, unaware, key) // may fail, but must not miss the write
+		})
+	}
 }
 
 func TestReplicaUnawareOfHomesGetsNoMarks(t *testing.T) {

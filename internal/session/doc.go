@@ -19,8 +19,11 @@
 //   - A restarted node, which has forgotten its marks, serves no session unless all members know of the restart.
 //   - Rebalancing does not pass over an absent or removed member, which might use a mark of a former replica.
 //
-// In a linearizable bucket, a token covers only the home's clock. Three rules stop a replica that has not learned of the
-// homes from serving such a token:
+// In a linearizable bucket, a token covers only the home's clock, so a replica that has not learned of the homes must not
+// serve it. Homes therefore serve nothing until every member has stored the change. A bucket that is reserved for Redis
+// skips that wait, so sessions always read it from a quorum.
+//
+// Release 0.8 skips the wait in every bucket. Beside its nodes, three rules suffice if the clocks agree to within a minute:
 //
 //   - Before a home serves a bucket, it tells a majority of the homes, and advances its clock to theirs.
 //   - Those replicas issue no more marks to a node with other bucket properties: see [Node.Digest].

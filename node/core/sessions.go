@@ -57,11 +57,11 @@ func (a sessionAdapter) ReadClock() (kv.HLC, error) { return a.core.sessions.Rea
 func (a sessionAdapter) CheckSupport() error { return a.core.checkNoSkippedRelease() }
 
 // findStableN returns the replication factor of a leaderless bucket. It returns 0 while that factor is changing, and for
-// a linearizable bucket.
+// a linearizable bucket. It also does for a reserved bucket, which can get homes without this node's knowledge.
 func (c *Core) findStableN(name string) int {
 	b, err := c.lookUpBucket(name)
 	n := b.NOrDefault(c.opts.Defaults.N)
-	if err != nil || b.HasHomes || b.Factors&^bucket.FactorsOf(n) != 0 {
+	if err != nil || b.HasHomes || b.IsReserved(name) || b.Factors&^bucket.FactorsOf(n) != 0 {
 		return 0
 	}
 	return n

@@ -32,6 +32,13 @@ func formerRoleBugs() []plantedBug {
 			new:  "RaiseToClock(nil)",
 		},
 		{
+			name: "an unaware node serves sessions in a reserved bucket", breaks: readsOwnWrites,
+			pkg: "./chaos/sim", test: "TestSwitchToHomesNeedsNoClocks",
+			file: "node/core/sessions.go",
+			old:  " || b.IsReserved(name)",
+			new:  "",
+		},
+		{
 			name: "an unaware node bypasses the home in a session", breaks: readsMonotonically,
 			pkg: "./chaos/sim", test: "TestNodeUnawareOfHomesReadsAtTheHome",
 			file: "node/replica/session.go",
