@@ -76,12 +76,6 @@ func (n *Node) checkStoredData() []doctor.Finding {
 	if n.isMarkedAsCopy() {
 		return []doctor.Finding{cannotStart(fmt.Errorf("%w: see %s", membership.ErrCopy, n.copyMarkerPath()))}
 	}
-	if file := datadir.FindHardLink(n.cfg.Dir); file != "" { // even the check would change the shared files
-		return []doctor.Finding{{
-			Level: doctor.Warn, Row: doctor.NoStart, Remedy: "replace one of the two directories with a copy made by cp -a",
-			Text: "the data was not checked, because " + file + " has a hard link in another directory, which starting the node would ruin",
-		}}
-	}
 	n.cfg.Closed, n.cfg.NoCompression = false, true // the store would keep these settings
 	n.log = zap.NewNop()                            // checkDiskSpace has already logged the warnings about settings
 	// A removed node can start, as a new one. Only the real start may change its identity.

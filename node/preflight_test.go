@@ -2,6 +2,7 @@ package node
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -9,7 +10,6 @@ import (
 	"testing"
 
 	"go.uber.org/zap"
-	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
@@ -58,34 +58,30 @@ func TestPreflightChecksSeeds(t *testing.T) {
 	}
 }
 
-// The engine changes its files in place, so a copy that was made with cp -al does not survive a start of the original.
-func TestHardLinksAreReported(t *testing.T) {
+// The engine changes its files in place, so a copy that was made with cp -al would not survive a start of the original.
+func TestHardLinksAreRefused(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t, 0, 1, nil)
-	countWarnings := func() int {
+	startAndStop := func() error {
 		t.Helper()
-		core, logs := observer.New(zap.WarnLevel)
-		n, err := Start(t.Context(), cfg, zap.New(core))
+		n, err := Start(t.Context(), cfg, zap.NewNop())
 		if err != nil {
-			t.Fatal(err)
+			return err
 		}
 		waitReady(t, n)
-		if err := n.Close(); err != nil {
-			t.Fatal(err)
-		}
-		return logs.FilterMessageSnippet("hard links").Len()
+		return n.Close()
 	}
-	if got := countWarnings(); got != 0 {
-		t.Errorf("%d warnings without a hard link", got)
-	}
-	manifest := filepath.Join(cfg.Dir, "engine", "MANIFEST")
-	if err := os.Link(manifest, filepath.Join(t.TempDir(), "MANIFEST")); err != nil {
+	manifest, link := filepath.Join(cfg.Dir, "engine", "MANIFEST"), filepath.Join(t.TempDir(), "MANIFEST")
+	if err := cmp.Or(startAndStop(), os.Link(manifest, link)); err != nil {
 		t.Fatal(err)
 	}
 	if found := fmt.Sprint(Preflight(t.Context(), cfg, zap.NewNop())); !strings.Contains(found, manifest+" has a hard link") {
 		t.Errorf("the doctor does not name the link: %s", found)
 	}
-	if got := countWarnings(); got != 1 {
-		t.Errorf("%d warnings with a hard link, want 1", got)
+	if err := startAndStop(); !strings.Contains(fmt.Sprint(err), manifest+" has a hard link") {
+		t.Errorf("got %v, want a refusal that names the link", err)
+	}
+	if err := cmp.Or(os.Remove(link), startAndStop()); err != nil {
+		t.Errorf("the remedy does not work: %v", err)
 	}
 }
