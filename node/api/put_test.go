@@ -235,6 +235,8 @@ func TestWritesRefused(t *testing.T) {
 		{"write id not a UUID", "PUT", "/kv/b/k", []string{schema.HeaderWriteID + ": 7"}, 400, "bad_request", "UUID of version 7"},
 		{"write id twice", "PUT", "/kv/b/k", []string{id, id}, 400, "bad_request", "given twice"},
 		{"bad condition", "PUT", "/kv/b/k", []string{"If-Match: abc"}, 400, "bad_request", "If-Match"},
+		{"idempotency key", "PUT", "/kv/b/k", []string{"Idempotency-Key: 7"}, 400, "bad_request", "X-Starling-Write-Id"},
+		{"idempotency key of an increment", "POST", "/counter/b/k", []string{"Idempotency-Key: 7"}, 400, "bad_request", "X-Starling-Write-Id"},
 		{"condition by date", "PUT", "/kv/b/k", []string{"If-Unmodified-Since: " + date}, 400, "bad_request", "use If-Match"},
 		{"part of a value", "PUT", "/kv/b/k", []string{"Content-Range: bytes 0-1/2"}, 400, "bad_request", "Content-Range"},
 		{"type twice", "PUT", "/kv/b/k", []string{"Content-Type: a/b", "Content-Type: a/b"}, 400, "bad_request", "given twice"},

@@ -49,6 +49,8 @@ type requestHeaders struct {
 	accept       []byte // value of the Accept header; points into the request's buffer, which is reused
 
 	unmodifiedSince string // value of If-Unmodified-Since, unless If-Match takes precedence
+
+	hasIdempotencyKey bool // the client expects a retry to be safe, which needs a write ID
 }
 
 // parseHeaders parses the headers of a request on a key. The headers that describe a body are parsed only if
@@ -65,6 +67,10 @@ func parseHeaders(h *fasthttp.RequestHeader, write bool) (requestHeaders, error)
 	}
 	if write && f.unmodifiedSince != "" {
 		return f, httpd.BadRequest("If-Unmodified-Since is too imprecise for a write: use If-Match with an ETag, or the context of a read")
+	}
+	if write && f.hasIdempotencyKey && f.writeID.IsZero() {
+		return f, httpd.BadRequest("Idempotency-Key is not supported, so a retry would repeat the write: " +
+			"remove the header, and send a UUIDv7 in X-Starling-Write-Id, or in a batch as the write_id of each write")
 	}
 	return f, f.checkMeta()
 }
@@ -85,6 +91,8 @@ func (f *requestHeaders) parseHeader(name, value []byte, write bool) error {
 		return f.ifNoneMatch.parseLine(value, true)
 	case fasthttp.HeaderIfUnmodifiedSince:
 		f.unmodifiedSince = string(value)
+	case "Idempotency-Key":
+		f.hasIdempotencyKey = true
 	case fasthttp.HeaderContentType, fasthttp.HeaderContentEncoding, fasthttp.HeaderContentRange:
 		if write {
 			return f.parseEntityHeader(string(name), value)
