@@ -36,8 +36,8 @@ func TestSourceIsCheckedAtTheEnd(t *testing.T) {
 
 	attach()
 	r, err := importWithLateStep(0, func() { source.run("SET late 1", "CLIENT KILL TYPE replica") })
-	if err != nil || !strings.Contains(fmt.Sprint(r.Notes), "accepted writes") {
-		t.Errorf("got %+v, %v; want a note on the write, and no failure for a replica that reconnects", r, err)
+	if !strings.HasPrefix(fmt.Sprint(err), "the source accepted writes") {
+		t.Errorf("got %+v, %v; want a failure for the write, and none for a replica that reconnects", r, err)
 	}
 	attach()
 	if r, err = importWithLateStep(1, promote); !strings.Contains(fmt.Sprint(err), "has become a primary") {

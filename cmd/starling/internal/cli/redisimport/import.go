@@ -140,6 +140,7 @@ type importer struct {
 	unfinished     map[string]bool // the members of unfinishedSet when the import began
 	targetWasEmpty bool
 	ownsTarget     bool // any key may be rewritten, so unfinishedSet is not needed
+	hasLateWrites  bool // imported keys were written in the source during the verification
 
 	mu     sync.Mutex
 	result Result
@@ -186,6 +187,8 @@ func Run(ctx context.Context, env *base.Env, cfg Config) (*Result, error) {
 		err = fmt.Errorf("%w: %s", err, resume)
 	case r.Failed+r.Different > 0:
 		err = errors.New("the target differs from the source: see the reasons in the output")
+	case im.hasLateWrites:
+		err = errors.New("the source accepted writes during the verification, which the copy may lack: " + lateWritesRemedy)
 	}
 	return r, err
 }
@@ -284,11 +287,22 @@ func (im *importer) copyAndVerify(ctx context.Context, initial sourceState) erro
 		return err
 	}
 	im.result.addSourceNotes(final)
-	if hasNewElement(final.writeCounts, copied.writeCounts) { // not an error, because the counts cover all databases
-		im.result.Notes = append(im.result.Notes, "the source accepted writes during the verification, which the copy may lack "+
-			"if they were in this database: use --follow, or stop the writers and repeat the import with --replace and --delete-extra")
+	if hasNewElement(final.writeCounts, copied.writeCounts) {
+		im.reportLateWrites(&final)
 	}
 	return nil
+}
+
+const lateWritesRemedy = "use --follow, or stop the writers and repeat the import with --replace and --delete-extra"
+
+// reportLateWrites handles writes to the source during the verification. The source counts the writes to all its keys together, so
+// they fail the import only if it covers all those keys.
+func (im *importer) reportLateWrites(state *sourceState) {
+	hasOtherDatabase := slices.ContainsFunc(state.databases, func(number int) bool { return number != state.database })
+	if im.hasLateWrites = !hasOtherDatabase && im.Match == ""; !im.hasLateWrites {
+		im.result.Notes = append(im.result.Notes, "the source accepted writes during the verification, which the copy may lack "+
+			"if they were to the imported keys: "+lateWritesRemedy)
+	}
 }
 
 // confirmSource returns an error if the source has changed in a way that can make a scan miss keys.
