@@ -17,7 +17,8 @@ const derivePath = "/tokens/derive"
 type Grant struct {
 	Role   string // "read" or "write"
 	Bucket string
-	// Prefix is the text with which the keys must begin. End it with a separator, because "ann" also covers "anna".
+	// Prefix is the text with which the keys must begin. End it with a separator, as in "ann/". If it ends in a letter
+	// or digit, the token covers only the key of that name.
 	Prefix string
 	TTL    time.Duration // at most an hour; the default is 15 minutes
 	Rate   uint32        // requests per second at each node; the parent's limit applies too

@@ -31,7 +31,7 @@ func newBackend(t *testing.T, n *Node, g access.Grant) endUser {
 func (u endUser) deriveLimited(limits string) endUser {
 	u.t.Helper()
 	var out schema.DerivedToken
-	body := u.expect(200, "POST", "/tokens/derive", `{"role": "write", "bucket": "b", "prefix": "a", `+limits+`}`)
+	body := u.expect(200, "POST", "/tokens/derive", `{"role": "write", "bucket": "b", "prefix": "a/", `+limits+`}`)
 	if err := json.Unmarshal([]byte(body), &out); err != nil {
 		u.t.Fatal(err)
 	}
@@ -46,34 +46,34 @@ func TestDerivedTokenLimits(t *testing.T) {
 	backend.expect(200, "PUT", "/buckets/b", `{"w": "all"}`)
 	large := strings.Repeat("x", 200_000)
 	uploader, downloader := backend.deriveLimited(`"byte_rate": 1024`), backend.deriveLimited(`"byte_rate": 1025`)
-	uploader.expect(204, "PUT", "/kv/b/a", large)
-	downloader.expect(200, "GET", "/kv/b/a", "")
+	uploader.expect(204, "PUT", "/kv/b/a/k", large)
+	downloader.expect(200, "GET", "/kv/b/a/k", "")
 	for _, u := range []endUser{uploader, downloader} {
-		for _, target := range []string{"/kv/b/a", "/kv/b?prefix=a", "/watch/b?prefix=a&wait=1s"} {
+		for _, target := range []string{"/kv/b/a/k", "/kv/b?prefix=a/", "/watch/b?prefix=a/&wait=1s"} {
 			u.expect(429, "GET", target, "")
 		}
-		u.expect(429, "POST", "/batch", `{"requests": [{"get": "b/a"}]}`)
+		u.expect(429, "POST", "/batch", `{"requests": [{"get": "b/a/k"}]}`)
 	}
 
 	u := backend.deriveLimited(`"max_value": 4, "no_overrides": true`)
-	u.expect(204, "PUT", "/kv/b/a1?w=quorum", "1234")
-	u.expect(413, "PUT", "/kv/b/a1", "12345")
+	u.expect(204, "PUT", "/kv/b/a/1?w=quorum", "1234")
+	u.expect(413, "PUT", "/kv/b/a/1", "12345")
 	for name, size := range map[string]int{"X-Starling-Meta-A": 3, "Content-Type": 200} {
 		header := map[string]string{"Authorization": "Bearer " + u.token, name: strings.Repeat("x", size)}
-		if got := doRequest(t, "PUT", u.url+"/kv/b/a1", header, strings.NewReader("v")); got.status != 413 {
+		if got := doRequest(t, "PUT", u.url+"/kv/b/a/1", header, strings.NewReader("v")); got.status != 413 {
 			t.Errorf("%s: got %d %s", name, got.status, got.body)
 		}
 	}
 	chunked := io.MultiReader(strings.NewReader("12345"))
-	if got := doRequest(t, "PUT", u.url+"/kv/b/a1", map[string]string{"Authorization": "Bearer " + u.token}, chunked); got.status != 413 {
+	if got := doRequest(t, "PUT", u.url+"/kv/b/a/1", map[string]string{"Authorization": "Bearer " + u.token}, chunked); got.status != 413 {
 		t.Errorf("a chunked value: got %d %s", got.status, got.body)
 	}
 	for _, query := range []string{"w=1", "%77=all", "r=1", "n=1", "sloppy=true", "sync=false", "ttl=1h"} {
-		u.expect(403, "PUT", "/kv/b/a1?"+query, "v")
-		u.expect(403, "POST", "/batch?"+query, `{"requests": [{"get": "b/a"}]}`)
+		u.expect(403, "PUT", "/kv/b/a/1?"+query, "v")
+		u.expect(403, "POST", "/batch?"+query, `{"requests": [{"get": "b/a/k"}]}`)
 	}
 	for fields, status := range map[string]int{`"12345"`: 413, `"v", "ttl": "1h"`: 403, `"v", "meta": {"a": "123"}`: 413} {
-		requests := `"requests": [{"put": "b/a1", "value": ` + fields + `}]}`
+		requests := `"requests": [{"put": "b/a/1", "value": ` + fields + `}]}`
 		u.expect(status, "POST", "/batch", `{"atomic": true, `+requests)
 		if got := u.expect(200, "POST", "/batch", "{"+requests); !strings.Contains(got, fmt.Sprintf(`"status":%d`, status)) {
 			t.Errorf("%s: %s", fields, got)
@@ -82,9 +82,9 @@ func TestDerivedTokenLimits(t *testing.T) {
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
 	}
-	backend.expect(204, "PUT", "/kv/b/a2?w=quorum", "v")
-	u.expect(503, "PUT", "/kv/b/a3?w=quorum", "v") // the bucket's w applies
-	got := u.expect(200, "POST", "/batch?w=quorum", `{"requests": [{"put": "b/a4", "value": "v"}]}`)
+	backend.expect(204, "PUT", "/kv/b/a/2?w=quorum", "v")
+	u.expect(503, "PUT", "/kv/b/a/3?w=quorum", "v") // the bucket's w applies
+	got := u.expect(200, "POST", "/batch?w=quorum", `{"requests": [{"put": "b/a/4", "value": "v"}]}`)
 	if !strings.Contains(got, `"status":503`) {
 		t.Errorf("a batch has lowered the bucket's w: %s", got)
 	}
@@ -96,15 +96,15 @@ func TestTokenWithoutOverridesMayOnlyKeepAnExpiry(t *testing.T) {
 	backend.expect(200, "PUT", "/buckets/b", `{"home": true}`)
 	u, expiry := backend.deriveLimited(`"no_overrides": true`), time.Now().Add(time.Hour).UTC()
 	kept, later := expiry.Format(time.RFC3339Nano), expiry.Add(time.Minute).Format(time.RFC3339Nano)
-	backend.expect(204, "PUT", "/kv/b/a?expires="+kept, "v")
-	u.expect(403, "PUT", "/kv/b/a?overwrite=true&expires="+kept, "v")
+	backend.expect(204, "PUT", "/kv/b/a/k?expires="+kept, "v")
+	u.expect(403, "PUT", "/kv/b/a/k?overwrite=true&expires="+kept, "v")
 	header := map[string]string{"Authorization": "Bearer " + u.token}
-	header["If-Match"] = doRequest(t, "GET", u.url+"/kv/b/a", header, nil).header.Get("ETag")
+	header["If-Match"] = doRequest(t, "GET", u.url+"/kv/b/a/k", header, nil).header.Get("ETag")
 	for _, c := range []struct {
 		expires string
 		status  int
 	}{{"never", 403}, {later, 403}, {kept, 204}, {later, 412}} {
-		if got := doRequest(t, "PUT", u.url+"/kv/b/a?expires="+c.expires, header, strings.NewReader("v")); got.status != c.status {
+		if got := doRequest(t, "PUT", u.url+"/kv/b/a/k?expires="+c.expires, header, strings.NewReader("v")); got.status != c.status {
 			t.Errorf("expires=%s: got %d %s, want %d", c.expires, got.status, got.body, c.status)
 		}
 	}

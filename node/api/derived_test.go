@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"net/url"
 	"strings"
 	"testing"
 
@@ -26,14 +27,16 @@ func deriveHeader(t *testing.T, n *testServer, parent, role, prefix string) stri
 	return "Authorization: Bearer " + out.Token
 }
 
-// TestDerivedAccess is TestAccess for derived tokens. Every request names the key b/k, if it names one at all.
+// TestDerivedAccess is TestAccess for derived tokens. Every request names the key b/k, if it names one at all, and a
+// watch names the prefix k/.
 func TestDerivedAccess(t *testing.T) {
 	table := new(fakeAccess)
 	n := startServer(t, new(fakeKV), withAccess(table))
 	table.requireTokens()
 	for header, allowed := range map[string]string{
-		deriveHeader(t, n, adminHeader, "write", "k"):  "POST /batch, GET /watch/, GET /kv/, HEAD /kv/, PUT /kv/, DELETE /kv/,",
-		deriveHeader(t, n, adminHeader, "read", "k"):   "POST /batch, GET /watch/, GET /kv/, HEAD /kv/,",
+		deriveHeader(t, n, adminHeader, "write", "k"):  "POST /batch, GET /kv/, HEAD /kv/, PUT /kv/, DELETE /kv/,",
+		deriveHeader(t, n, adminHeader, "read", "k"):   "POST /batch, GET /kv/, HEAD /kv/,",
+		deriveHeader(t, n, adminHeader, "read", "k/"):  "POST /batch, GET /watch/,",
 		deriveHeader(t, n, adminHeader, "write", "kk"): "POST /batch,",
 	} {
 		for _, r := range n.routes {
@@ -45,11 +48,33 @@ func TestDerivedAccess(t *testing.T) {
 	}
 }
 
+// A backend that forgets the separator must not give the user ann the keys of anna.
+func TestDerivedPrefixWithoutSeparator(t *testing.T) {
+	table := new(fakeAccess)
+	n := startServer(t, new(fakeKV), withAccess(table))
+	table.requireTokens()
+	for _, user := range []string{"ann", "user:4", "zoë"} {
+		header, name := deriveHeader(t, n, adminHeader, "write", user), url.PathEscape(user)
+		if a := n.do("PUT", "/v1/kv/b/"+name, "v", header); a.status != 204 {
+			t.Errorf("the user's own key %s: got %d %s", user, a.status, a.body)
+		}
+		for _, target := range []string{"/kv/b/" + name + "2", "/kv/b?prefix=" + name, "/watch/b?wait=1m&prefix=" + name} {
+			if a := n.do("GET", "/v1"+target, "", header); a.status != 403 || !strings.Contains(a.body, "ends in a separator") {
+				t.Errorf("%s: got %d %s, want 403 with the remedy", target, a.status, a.body)
+			}
+		}
+		batch := fmt.Sprintf(`{"requests": [{"get": "b/%s2"}]}`, name)
+		if a := n.do("POST", "/v1/batch", batch, header); !strings.Contains(a.body, `"status":403`) {
+			t.Errorf("%s: got %s, want 403", batch, a.body)
+		}
+	}
+}
+
 func checkDerivedAccess(t *testing.T, n *testServer, r *httpd.Route, method, header string, may bool) {
 	t.Helper()
 	target := validTarget(r.Path, method)
 	if r.Path == httpd.WatchPath {
-		target += "&prefix=k"
+		target += "&prefix=k/"
 	}
 	for _, p := range []httpd.Port{httpd.DataPort, httpd.AdminPort} {
 		for _, version := range apiVersions {
@@ -108,8 +133,8 @@ func TestWatchEndsWhenTheParentIsRevoked(t *testing.T) {
 	table := new(fakeAccess)
 	n := startServer(t, new(fakeKV), withAccess(table), func(o *Options) { o.Watch = revokingWatcher{someEvents, table} })
 	table.requireTokens()
-	header := deriveHeader(t, n, "Authorization: Bearer "+tokenText(0), "read", "a")
-	if a := n.do("GET", "/watch/b?prefix=a&wait=1m", "", header); a.status != 401 {
+	header := deriveHeader(t, n, "Authorization: Bearer "+tokenText(0), "read", "a/")
+	if a := n.do("GET", "/watch/b?prefix=a/&wait=1m", "", header); a.status != 401 {
 		t.Errorf("got %d %s, want 401", a.status, a.body)
 	}
 }

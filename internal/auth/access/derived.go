@@ -12,6 +12,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"unicode"
+	"unicode/utf8"
 
 	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
@@ -57,9 +59,29 @@ func (g KeyGrant) Validate(now time.Time) error {
 	return kv.Key{Bucket: g.Bucket, Name: g.Prefix}.Validate()
 }
 
-// allowsKeys reports whether g includes the needed role for all keys in bucket that begin with prefix.
-func (g KeyGrant) allowsKeys(needs Role, bucket, prefix string) bool {
-	return (needs == Read || needs == g.Role) && bucket == g.Bucket && strings.HasPrefix(prefix, g.Prefix)
+// usedKeys names the keys of a request: one key of a bucket, or all that begin with a prefix.
+type usedKeys struct {
+	bucket, name string
+	isPrefix     bool
+}
+
+// allowsKeys reports whether g includes the needed role for all the given keys.
+func (g KeyGrant) allowsKeys(needs Role, keys usedKeys) bool {
+	if (needs != Read && needs != g.Role) || keys.bucket != g.Bucket {
+		return false
+	}
+	if g.isOneKey() {
+		return !keys.isPrefix && keys.name == g.Prefix
+	}
+	return strings.HasPrefix(keys.name, g.Prefix)
+}
+
+// isOneKey reports whether g.Prefix is text that ends in a letter or digit. It then covers only the key of that name, because
+// the token of the user ann would otherwise open the keys of anna. A binary prefix has no separators, and covers all its keys.
+func (g KeyGrant) isOneKey() bool {
+	last, _ := utf8.DecodeLastRuneInString(g.Prefix)
+	return unicode.In(last, unicode.Letter, unicode.Number, unicode.Mark) &&
+		utf8.ValidString(g.Prefix) && !strings.ContainsFunc(g.Prefix, unicode.IsControl)
 }
 
 // derivedToken is the signed content of a derived token.
@@ -144,7 +166,7 @@ func (v *Session) Derive(g KeyGrant) (text string, until time.Time, err error) {
 func (v *Session) HasDerivedToken() bool { return IsDerived(v.presented) }
 
 // AuthenticateForKeys is like [Session.Authenticate], but also accepts a derived token. The caller must pass each key that
-// the request uses to [Session.AuthorizeKeys].
+// the request uses to [Session.AuthorizeKey].
 func (v *Session) AuthenticateForKeys() error {
 	if !v.HasDerivedToken() || v.AllowsAll(Any) {
 		return v.Authenticate()
@@ -154,12 +176,21 @@ func (v *Session) AuthenticateForKeys() error {
 }
 
 // AuthorizeKeys is like [Session.Authorize] for a request that uses only keys that begin with prefix, so it also accepts a
-// derived token. For a single key, pass its name.
+// derived token.
 func (v *Session) AuthorizeKeys(needs Role, bucket, prefix string) error {
+	return v.authorizeUse(needs, usedKeys{bucket: bucket, name: prefix, isPrefix: true})
+}
+
+// AuthorizeKey is like [Session.AuthorizeKeys] for a request that uses one key.
+func (v *Session) AuthorizeKey(needs Role, key kv.Key) error {
+	return v.authorizeUse(needs, usedKeys{bucket: key.Bucket, name: key.Name})
+}
+
+func (v *Session) authorizeUse(needs Role, keys usedKeys) error {
 	if !v.HasDerivedToken() || v.AllowsAll(needs) {
-		return v.Authorize(needs, bucket)
+		return v.Authorize(needs, keys.bucket)
 	}
-	d, err := v.checkDerived(needs, bucket, prefix)
+	d, err := v.checkDerived(needs, keys)
 	if err != nil {
 		return err
 	}
@@ -177,7 +208,7 @@ func (v *Session) CheckReadable(bucket, prefix string) error {
 		return nil
 	}
 	if v.HasDerivedToken() {
-		_, err := v.checkDerived(Read, bucket, prefix)
+		_, err := v.checkDerived(Read, usedKeys{bucket: bucket, name: prefix, isPrefix: true})
 		return err
 	}
 	if admin, err := v.identify(); admin || err != nil {
@@ -186,9 +217,9 @@ func (v *Session) CheckReadable(bucket, prefix string) error {
 	return v.checkRole(Read, bucket)
 }
 
-func (v *Session) checkDerived(needs Role, bucket, prefix string) (derivedToken, error) {
+func (v *Session) checkDerived(needs Role, keys usedKeys) (derivedToken, error) {
 	d, err := v.identifyDerived()
-	if err == nil && !d.allowsKeys(needs, bucket, prefix) {
+	if err == nil && !d.allowsKeys(needs, keys) {
 		err = &RefusedError{Reason: Forbidden, Derived: new(d.KeyGrant)}
 	}
 	return d, err
@@ -241,6 +272,10 @@ func (g KeyGrant) explainRefusal(why Reason) string {
 	case Expired:
 		return fmt.Sprintf("the derived token expired at %s UTC: request a new one from the application", g.Until.UTC().Format(time.DateTime))
 	case Forbidden:
+		if g.isOneKey() {
+			return fmt.Sprintf("the derived token has the role %v only for the key %q in bucket %s, because its prefix ends in a letter "+
+				"or digit: to use several keys, derive a token whose prefix ends in a separator, such as %q", g.Role, g.Prefix, g.Bucket, g.Prefix+"/")
+		}
 		return fmt.Sprintf("the derived token has the role %v only for keys with the prefix %q in bucket %s: "+
 			"use those keys, on the HTTP routes /kv/, /batch and /watch/, without the parameter n", g.Role, g.Prefix, g.Bucket)
 	case ByteRateLimited:

@@ -108,7 +108,7 @@ func TestDerivedRateLimits(t *testing.T) {
 		t.Errorf("%d and %d requests were allowed, want the token's own 2 and the parent's remaining 3", ann, bob)
 	}
 	for user := range 1000 {
-		countAllowed(strconv.Itoa(user), 1)
+		countAllowed(strconv.Itoa(user)+"/", 1)
 	}
 	if kept := len(w.derivedRates.limiters); kept > 210 {
 		t.Errorf("%d limiters are kept for 100 users a second", kept)

@@ -26,5 +26,6 @@
 //
 // The holder of a token can derive short-lived tokens for end users, each limited to one key prefix ([KeyGrant]). They are
 // signed instead of stored, and are valid only while their parent is. The checks above refuse them, so a route accepts them
-// only if it names its keys to [Session.AuthorizeKeys]. Such a route must also enforce [Session.Limits].
+// only if it names its keys to [Session.AuthorizeKey] or [Session.AuthorizeKeys]. Such a route must also enforce
+// [Session.Limits].
 package access

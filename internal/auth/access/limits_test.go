@@ -34,10 +34,10 @@ func TestPagesFollowTheRate(t *testing.T) {
 			w.signWith(oldKey)
 			v := w.sessionOf(w.createToken(t, Grant{Role: Write, Rate: uint32(rate)}))
 			if isDerived {
-				v = w.sessionOf(w.deriveToken(t, "sa_x", "a", uint32(rate)))
+				v = w.sessionOf(w.deriveToken(t, "sa_x", "a/", uint32(rate)))
 			}
 			for keys := 0; keys < 100*rate; keys += 1 + v.TakeSpare(499) {
-				wantRefusal(t, v.AuthorizeKeys(Read, "b", "a"), 0)
+				wantRefusal(t, v.AuthorizeKeys(Read, "b", "a/"), 0)
 				w.now = w.now.Add(v.SpareDelay())
 			}
 			if took := w.now.Sub(epoch); took < 99*time.Second || took > 101*time.Second {

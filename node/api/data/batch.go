@@ -210,7 +210,7 @@ func (s *Service) authorizeBatchRequest(c *call, r *batchRequest) error {
 	if r.Get != "" {
 		role = access.Read
 	}
-	err := cmp.Or(c.visitor.AuthorizeKeys(role, c.key.Bucket, c.key.Name), r.checkLimits(c.visitor.Limits(), c.measureAttributes()))
+	err := cmp.Or(c.visitor.AuthorizeKey(role, c.key), r.checkLimits(c.visitor.Limits(), c.measureAttributes()))
 	if err != nil {
 		s.Audit.Refused(c.visitor.Name(), c.remoteAddr, fmt.Sprintf("a request on %v in POST /batch", c.key), err)
 	}

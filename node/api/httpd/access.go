@@ -100,7 +100,7 @@ func (x *Exchange) checkDerivedToken(role access.Role, scope Scope) error {
 		if err != nil {
 			return err
 		}
-		return x.conn.visitor.AuthorizeKeys(role, key.Bucket, key.Name)
+		return x.conn.visitor.AuthorizeKey(role, key)
 	}
 	bucket, badBucket := parse.Unescape(string(x.Path))
 	prefix, _, err := parse.FindParam(x.Query, "prefix")

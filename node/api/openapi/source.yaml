@@ -1511,6 +1511,7 @@ components:
     DeriveRequest:
       type: object
       description: The default `ttl` is 15 minutes, and the maximum is an hour. The prefix must not be empty.
+        If it ends in a letter or digit, the token covers only the key of that name.
       required: [role, bucket, prefix]
       additionalProperties: false
       properties:

@@ -240,7 +240,7 @@ type tokenDeriveCmd struct {
 
 	Role   string       `required:"true" placeholder:"ROLE" help:"The token's role: read or write."`
 	Bucket string       `required:"true" placeholder:"NAME" help:"The bucket."`
-	Prefix base.RawText `required:"true" placeholder:"TEXT" help:"Limit the token to the keys with this prefix."`
+	Prefix base.RawText `required:"true" placeholder:"TEXT" help:"Prefix of the keys, such as ann/. A final letter or digit selects one key."`
 	TTL    string       `name:"ttl" default:"15m" placeholder:"TIME" help:"Lifetime, at most 1h."`
 	Rate   uint32       `placeholder:"COUNT" help:"Maximum requests per second on each node."`
 
