@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
+	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
@@ -167,4 +168,42 @@ func TestWatchResumesAfterAllNodesRestart(t *testing.T) {
 			t.Errorf("the watcher received %d events for %d new keys", events, after)
 		}
 	})
+}
+
+// A key expires and is garbage-collected while nobody watches its bucket. A watcher that has received the key must learn of that.
+func TestWatcherLearnsOfACollectedExpiry(t *testing.T) {
+	const ttl = 2 * time.Minute
+	for name, write := range map[string]func(context.Context, *coordinator.Coordinator, kv.Key) error{
+		"value": func(ctx context.Context, c *coordinator.Coordinator, key kv.Key) error {
+			_, err := c.Put(ctx, coordinator.Put{Key: key, Value: []byte("v"), TTL: ttl})
+			return err
+		},
+		"whole key": func(ctx context.Context, c *coordinator.Coordinator, key kv.Key) error {
+			_, errPut := c.Put(ctx, coordinator.Put{Key: key, Value: []byte("v")})
+			expire := coordinator.Op{Verb: coordinator.VerbExpire, Ends: time.Now().Add(ttl).UnixMilli()}
+			_, err := c.Mutate(ctx, coordinator.Mutation{Key: key, Ops: []coordinator.Op{expire}})
+			return errors.Join(errPut, err)
+		},
+	} {
+		directPlan(t, plan.Plan{Nodes: 3, Keys: 1}, func(t *testing.T, w *world, d director) {
+			t.Helper()
+			at, key := w.machines[0], w.key(0)
+			var cursor watch.Cursor
+			d.runStep("write", func(ctx context.Context) error { return write(ctx, at.process.Coordinator(), key) })
+			w.wait(time.Second)
+			if d.watchBriefly(at, &cursor) == 0 {
+				t.Fatalf("%s: the watcher has not received the key", name)
+			}
+			w.wait(10 * time.Minute)
+			if r, _, err := at.process.Replica().Inspect(key); err != nil || !r.Absent() {
+				t.Fatalf("%s: the key was not garbage-collected: %v", name, err)
+			}
+			if d.watchBriefly(at, &cursor) == 0 {
+				t.Errorf("%s: the watcher has received neither an event nor a reset", name)
+			}
+			if events := d.watchBriefly(at, &cursor); events != 0 {
+				t.Errorf("%s: the watcher has received %d more events after its reset", name, events)
+			}
+		})
+	}
 }

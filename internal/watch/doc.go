@@ -9,7 +9,8 @@
 // the node that reported the change. At least one event is delivered after the last change of a key.
 //
 // An expiry writes nothing by itself. While a bucket is watched, each replica therefore touches a record when
-// its TTL runs out, which reports it like any other change.
+// its TTL runs out, which reports it like any other change. In other buckets, the garbage collection of an expired
+// record makes the watchers that resume start over.
 //
 // On each node, one feed per bucket serves all watching clients, so that each change is read only once. If a
 // client falls behind the feed's log, the nodes scan their records for the missing changes. A change wakes only

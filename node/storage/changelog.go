@@ -123,6 +123,22 @@ func (r *round) assignSeq(x *stagedSlot) {
 	case !x.old.record.Absent():
 		r.recordRemoval(x.slot.Partition, x.slot.Key, was)
 	}
+	if (x.change.Quiet || x.change.Record.Absent()) && r.erasesUnreportedExpiry(x) {
+		r.recordRemoval(x.slot.Partition, x.slot.Key, x.seq)
+	}
+}
+
+// erasesUnreportedExpiry reports whether a change removes the evidence of an expiry in a bucket that nobody watches. Only in a watched
+// bucket does an expiry get a sequence number, so all disconnected watchers have missed this one.
+func (r *round) erasesUnreportedExpiry(x *stagedSlot) bool {
+	t, now := &r.s.changes, r.s.opts.Now()
+	if at := kv.Instant(now.UnixMilli()); !x.old.record.HasUnrecordedExpiry(at) || x.change.Record.HasUnrecordedExpiry(at) {
+		return false
+	}
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	log := t.logs[x.slot.Key.Bucket]
+	return log == nil || now.Sub(log.lastRead) > changeLogIdle
 }
 
 // queueChange remembers a change that has been added to the batch, so that publishChanges can report it after

@@ -45,6 +45,13 @@ func watchBugs() []plantedBug {
 			new:  "return false && since <",
 		},
 		{
+			name: "an expiry is collected unnoticed", breaks: "a watcher that resumes learns of every expiry",
+			file: "node/storage/changelog.go",
+			old:  "&& r.erasesUnreportedExpiry(x)",
+			new:  "&& false",
+			pkg:  "./chaos/sim", test: "TestWatcherLearnsOfACollectedExpiry",
+		},
+		{
 			name: "a repair of damage counts as a duplicate", breaks: "a watcher is notified of a change that damage hid",
 			file: "node/storage/changelog.go",
 			old:  "x.damaged || x.change.AfterDamage",
