@@ -352,11 +352,7 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	if message.LacksSpace(a.Err) {
 		r.spaceRefusals++
 	}
-	consequence := r.classifyFailure(a.Err)
-	if r.mayOutliveFallback(a) || r.hasFailedItself(pl, a) {
-		consequence = message.InDoubt
-	}
-	switch consequence {
+	switch r.classifyAttempt(pl, a) {
 	case message.Final:
 		return a.Err
 	case message.InDoubt:
@@ -371,6 +367,14 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	}
 	r.refused = append(r.refused, pl.Failure(a.From.node, a.Err))
 	return nil
+}
+
+// classifyAttempt is [router.classifyFailure], except that it lets the write go on if another coordinator may still reach w.
+func (r *router) classifyAttempt(pl quorum.Plan, a attempt) message.Consequence {
+	if r.mayOutliveFallback(a) || r.hasFailedItself(pl, a) {
+		return message.InDoubt
+	}
+	return r.classifyFailure(a.Err)
 }
 
 // mayOutliveFallback reports whether an attempt that is still in flight may reach w, although a fallback node has stored too few copies.
