@@ -268,14 +268,6 @@ func (c *Client) newUpdateRequest(key kv.Key, old Object, v Value, w Write, must
 	return req
 }
 
-// keepExpiry gives the put of an update the expiry time of the values in old, unless w sets a new one.
-func (w Write) keepExpiry(put request, old Object) {
-	if (w.KeepTTL || w.TTL == 0) && len(old.Siblings) > 0 {
-		put.query.Del("ttl")
-		put.query.Set("expires", old.formatExpiry())
-	}
-}
-
 // withContext returns w with a causal context, which it reads from the cluster if w needs one. If the key has
 // no value, it returns the context of the missing key along with the not-found error. The argument op names
 // the operation in errors.
