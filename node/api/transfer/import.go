@@ -117,15 +117,9 @@ func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]num
 	byKey := map[jsontext.Text][]numberedLine{}
 	for text := range bytes.Lines(body) {
 		if text = bytes.TrimSpace(text); len(text) > 0 {
-			line, err := exportfile.ParseLine(text)
-			if err == nil {
-				if err := im.checkLinks(line); err != nil {
-					return nil, addSubject(fmt.Sprintf("line %d", number), err)
-				}
-				err = im.checkFits(line)
-			}
+			line, err := im.parseLine(text)
 			if err != nil {
-				return nil, httpd.BadRequest(fmt.Sprintf("line %d: %v", number, err))
+				return nil, addSubject(fmt.Sprintf("line %d", number), err)
 			}
 			if line.Part > 0 && byKey[line.Key] == nil && !im.allowsParts { // the key's earlier parts were in another request
 				return nil, addSubject(fmt.Sprintf("line %d", number), wholekey.ErrNeedsParts)
@@ -135,6 +129,21 @@ func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]num
 		number++
 	}
 	return byKey, nil
+}
+
+// parseLine parses a line, and checks that the bucket can take it.
+func (im *importer) parseLine(text []byte) (*exportfile.Line, error) {
+	line, err := exportfile.ParseLine(text)
+	if err == nil {
+		if err := im.checkLinks(line); err != nil {
+			return nil, err
+		}
+		err = im.checkFits(line)
+	}
+	if err != nil {
+		return nil, httpd.BadRequest(err.Error())
+	}
+	return line, nil
 }
 
 // checkLinks returns an error if the bucket's links do not allow the unexpired data of the line.

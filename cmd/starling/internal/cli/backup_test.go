@@ -322,7 +322,8 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 			// restore.
 			c.run("repair")
 			c.check(c.nodes[2].Close())
-			if got := c.restore("--deleted", "--non-atomic"); int(got.RestoreResult.Restored) != len(skipped.Deleted) || len(got.Changed)+len(got.Deleted) > 0 {
+			got := c.restore("--deleted", "--non-atomic")
+			if int(got.RestoreResult.Restored) != len(skipped.Deleted) || len(got.Changed)+len(got.Deleted) > 0 {
 				t.Errorf("restored %d of %d records; changed: %.10q", got.RestoreResult.Restored, len(skipped.Deleted), got.Changed)
 			}
 			c.expectContents("after the restore", keys, want)

@@ -82,7 +82,9 @@ func (c *ImportCmd) importOneFile(ctx context.Context, env *base.Env) (err error
 		return base.Usagef("--keep, --parallel, --n, --w, --sync and --timeout do not apply to an export, CSV or JSON: remove them, " +
 			"and use --bucket to import into a bucket with other keys or properties")
 	}
-	job := exportcmd.Import{ClusterFlags: c.ClusterFlags, OutputFlags: c.OutputFlags, Path: string(c.Dir), Bucket: c.Bucket, NonAtomic: c.NonAtomic}
+	job := exportcmd.Import{
+		ClusterFlags: c.ClusterFlags, OutputFlags: c.OutputFlags, Path: string(c.Dir), Bucket: c.Bucket, NonAtomic: c.NonAtomic,
+	}
 	if c.Rows.isGiven() {
 		if job.Rows, err = c.Rows.buildOptions(job.Path); err != nil {
 			return err
