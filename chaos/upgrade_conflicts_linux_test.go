@@ -335,9 +335,10 @@ func (l *conflictLoad) raceLocks() map[string][]string {
 }
 
 // replaceRareValues overwrites and deletes large values that only one replica holds. They have n=1, so no repair can copy them first.
+// They have a bucket of their own, because every key of that bucket then depends on its first replica.
 func (l *conflictLoad) replaceRareValues() {
 	for _, node := range l.nodes {
-		overwritten, deleted := l.makePath("/kv/shop", "rare-put-"+node.Name), l.makePath("/kv/shop", "rare-delete-"+node.Name)
+		overwritten, deleted := l.makePath("/kv/rare", "put-"+node.Name), l.makePath("/kv/rare", "delete-"+node.Name)
 		l.mustSend(node, "PUT "+overwritten+"?n=1", largeText)
 		l.mustSend(node, "PUT "+deleted+"?n=1", largeText)
 		l.mustSend(node, "PUT "+overwritten+"?overwrite=true&w=all", "new")

@@ -32,8 +32,8 @@ type List struct {
 	// highest name first. Nodes of release 0.4 refuse these options.
 	Start, End string
 	Reverse    bool
-	// AnyN, if not nil, also lists the keys that were written with a smaller N than the bucket's, and receives the nodes that
-	// were left out. If the bucket is known to hold such keys, the listing needs all replicas. Nodes of release 0.5 refuse it.
+	// AnyN, if not nil, makes the listing read all replicas that respond, and receives the nodes that were left out. Before
+	// release 0.9, only such a listing finds all keys that were written with a smaller N. Nodes of release 0.5 refuse it.
 	AnyN *Coverage
 }
 

@@ -192,7 +192,9 @@ func TestWritesAfterANewN(t *testing.T) {
 				if e := n.putError(put("milk")); e.Code != kv.CodeQuorumUnreached || e.Outcome != kv.NotApplied {
 					t.Errorf("n=%d after %d, at replica %d: %v", c.since, c.before, i, e)
 				}
-				n.mustPut(Put{Key: key, Value: []byte("tea"), Overwrite: true, Options: Options{N: c.since}})
+				if e := n.putError(withOptions(putOf("tea"), Options{N: c.since})); e.Code != kv.CodeQuorumUnreached {
+					t.Errorf("with n=%d in the request, at replica %d: %v", c.since, i, e)
+				}
 			}
 		})
 	}

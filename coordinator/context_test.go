@@ -20,8 +20,9 @@ func TestContextSeenElsewhere(t *testing.T) {
 		{name: "a replica", write: one},
 		{name: "a replica with a newer view", write: one, after: func(w *world, owners []*node) { owners[0].mustLearn(w.addLayout(5)) }},
 		{
-			name: "a replica for a larger n", first: 3, write: Options{N: 4, W: One},
-			before: func(_ *world, owners []*node) { refuseConnections(owners[:3]) },
+			name: "a replica for a larger n", first: 3, write: Options{W: One},
+			before: func(w *world, owners []*node) { w.setDefaultN(4); refuseConnections(owners[:3]) },
+			after:  func(w *world, _ []*node) { w.setDefaultN(3) },
 		},
 		{
 			name: "a fallback node", first: 4, write: Options{W: One, Sloppy: true},

@@ -134,6 +134,14 @@ func newWorld(t *testing.T, size int, seed uint64) *world {
 	return w
 }
 
+// setDefaultN changes the n of all buckets without a migration. No request may be in progress.
+func (w *world) setDefaultN(n int) {
+	synctest.Wait()
+	for _, o := range w.nodes {
+		o.pool.Defaults.N = n
+	}
+}
+
 // Run implements [Runner] for all nodes.
 func (w *world) Run(ctx context.Context, t *Txn, bodies [][]byte) ([][]byte, error) {
 	if w.procedures != nil {

@@ -180,6 +180,7 @@ func TestQuorumsWhileGrowing(t *testing.T) {
 			for _, n := range w.nodes {
 				n.mustLearn(v)
 			}
+			w.setDefaultN(5)
 			token := w.nodes[size].mustGet(Get{Options: five}).Token
 			spare := (size - 1) / 2 // the number of old members that may be down
 			for _, n := range w.nodes[:spare] {

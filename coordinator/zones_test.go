@@ -43,6 +43,7 @@ func (w *world) replicasIn(zone string) []*node {
 // for any other.
 func TestReadsStayInTheirZone(t *testing.T) {
 	runWorld(t, 6, func(w *world) {
+		w.setDefaultN(6)
 		w.setZones("aabbcc")
 		w.nodes[5].mustPut(withOptions(putOf("v"), Options{N: 6, W: All}))
 		reader, mate := w.nodes[0], w.nodes[1]
@@ -76,6 +77,7 @@ func TestReadsLeaveTheirZone(t *testing.T) {
 	for _, hedge := range []Hedge{HedgeAuto, HedgeOff, HedgeAll} {
 		for _, down := range []nodeFault{{refused: true}, {refused: true, suspected: true}} {
 			runWorld(t, 6, func(w *world) {
+				w.setDefaultN(6)
 				w.setZones("aaabbb")
 				w.nodes[5].mustPut(withOptions(putOf("v"), Options{N: 6, W: All}))
 				for _, n := range w.nodes {
@@ -122,6 +124,7 @@ func TestZonesInRequests(t *testing.T) {
 // Local replicas disagree whether the hash has any field, so the check of the key's type needs another read.
 func TestTypeCheckStaysInItsZone(t *testing.T) {
 	runWorld(t, 6, func(w *world) {
+		w.setDefaultN(6)
 		w.setZones("aaabbb")
 		o, local := Options{N: 6, W: LocalQuorum}, w.replicasIn("a")
 		for _, n := range append(w.replicasIn("b"), local[0]) {
@@ -140,6 +143,7 @@ func TestTypeCheckStaysInItsZone(t *testing.T) {
 // left to try, so that read may take until the deadline.
 func TestLastTypeCheckAwaitsSlowReplica(t *testing.T) {
 	runWorld(t, 6, func(w *world) {
+		w.setDefaultN(6)
 		w.setZones("aaabbb")
 		o, local := Options{N: 6, W: LocalQuorum, Sloppy: true}, w.replicasIn("a")
 		local[1].setFault(nodeFault{refused: true})
@@ -182,6 +186,7 @@ func TestNoLocalQuorum(t *testing.T) {
 // With zone quorums, a fallback node counts only for a replica in its own zone.
 func TestFallbackInZones(t *testing.T) {
 	runWorld(t, 7, func(w *world) {
+		w.setDefaultN(6)
 		w.setZones("aaaabbb")
 		a, b := w.replicasIn("a"), w.replicasIn("b")
 		for _, c := range []Count{LocalQuorum, EachQuorum} {

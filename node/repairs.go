@@ -43,7 +43,7 @@ func (m *repairService) Repairs() schema.RepairState {
 		Hints: m.hintStates(), Found: ex.KeysDiffer, Healed: ex.KeysRepaired, Reads: repairs.ReadRepair.Repaired,
 		Quarantined: repairs.Quarantined, Reap: m.reapState(), Machine: m.describeMachine(),
 		WithoutHomes: m.cfg.Redis.BucketsWithoutHomes(m.Buckets()), Copies: m.loss.ReportCopies(), DefaultN: m.cfg.Defaults.N,
-		UnstableHomes: m.Coordinator().ListUnstableHomes(), Links: m.reportLinks(),
+		UnstableHomes: m.Coordinator().ListUnstableHomes(), Links: m.reportLinks(), SmallerN: m.ListSmallerN(),
 	}
 	out.Settings, out.Rollback = m.reportSettings(), m.reportRollback()
 	var err error

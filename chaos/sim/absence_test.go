@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/chaos/sim/virtual"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/reap"
@@ -97,6 +98,25 @@ func (d director) writeWithQuorum(at *machine, key kv.Key, n, w int) {
 	})
 }
 
+// writeWithOneQuorum is like writeWithQuorum, but does without the quorum for the bucket's n, as release 0.8 did. at must be a replica.
+func (d director) writeWithOneQuorum(at *machine, key kv.Key, n, w int) {
+	d.t.Helper()
+	d.runStep("write "+key.Name, func(ctx context.Context) error {
+		o := coordinator.Options{N: n, W: quorum.Exactly(w), Sloppy: n < 3}
+		return at.serveResolved(ctx, coordinator.Put{Key: key, Value: []byte("v"), Options: o})
+	})
+}
+
+// serveResolved coordinates a write as if another node had filled in its options and forwarded it.
+func (m *machine) serveResolved(ctx context.Context, p coordinator.Put) error {
+	p.R, p.Timeout = quorum.Quorum, defaultTimeout
+	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
+	defer cancel()
+	req := message.ForwardRequest{Put: p, Fresh: true, Fence: message.Fence{Digest: m.process.Views().Current().Digest()}}
+	_, err := m.process.Coordinator().ServeForward(ctx, req)
+	return err
+}
+
 // checkNotMissed fails the test if a read succeeds without a value. It returns the read's error.
 func (d director) checkNotMissed(at *machine, key kv.Key, n, r int) error {
 	return d.w.runCall("read "+key.Name, func(ctx context.Context) error {
@@ -125,7 +145,7 @@ func TestAbsentMemberKeepsItsWrites(t *testing.T) {
 		factors := make([]int, 24)
 		for k := range factors {
 			factors[k] = 1 + slices.Index(w.ownersOf(w.key(k), kv.MaxN), absent)
-			d.writeWithQuorum(absent, w.key(k), factors[k], 1)
+			d.writeWithOneQuorum(absent, w.key(k), factors[k], 1)
 			_ = d.checkNotMissed(at, w.key(k), factors[k], factors[k]) // it may fail, because it needs the absent member
 		}
 		reconnect()
@@ -177,7 +197,7 @@ func TestAbsentBesideARemovedNodeWithAnUnusedN(t *testing.T) {
 	playAbsence(t, 7, func(w *world, d director, owners []*machine) {
 		removed, absent, at := owners[0], owners[4], owners[2]
 		reconnect := w.isolateMachines(removed, absent)
-		d.writeWithQuorum(absent, w.key(0), 5, 2)
+		d.writeWithOneQuorum(absent, w.key(0), 5, 2)
 		w.crashMachines([]*machine{removed, absent})
 		reconnect()
 		next := d.completeChange(at, rebalance.KindRemove, removed)

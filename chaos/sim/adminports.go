@@ -296,14 +296,16 @@ type (
 	repairReports struct {
 		unusedRepairs
 
-		state schema.RepairState
+		node nodeReports
 	}
 )
 
 // asRepairs omits the state of the copies, because the simulated nodes do not look for partitions that all replicas have lost.
 func (r nodeReports) asRepairs() admin.Repairs {
-	return repairReports{state: schema.RepairState{Node: r.name, DefaultN: r.p.defaultN}}
+	return repairReports{node: r}
 }
 
 // Repairs implements [admin.Repairs].
-func (r repairReports) Repairs() schema.RepairState { return r.state }
+func (r repairReports) Repairs() schema.RepairState {
+	return schema.RepairState{Node: r.node.name, DefaultN: r.node.p.defaultN, SmallerN: r.node.p.ListSmallerN()}
+}

@@ -32,6 +32,8 @@ type conditions struct {
 	members, serving, inSync nodeSet
 	links                    []nodeSet // by machine, the nodes that its messages reach in time
 	isRebalancing            bool
+	// needed are the replicas that count as indispensable, because the attempt also needs their quorum for another n than its own.
+	needed nodeSet
 }
 
 // roundTripsPerRequest is how many round trips must fit into a request's timeout for a link to count as working. A request may be
@@ -136,7 +138,7 @@ func (c *conditions) satisfies(d check.Demand, replicas, scope nodeSet) bool {
 	for nodes := c.serving; nodes != 0; nodes = (nodes - 1) & c.serving {
 		reached := nodes & scope & replicas
 		reach := check.Reach{Replicas: reached.count(), InSync: (reached & c.inSync).count(), Fallbacks: (nodes & scope &^ replicas).count()}
-		if nodes.has(c.entry.index) && check.MustSucceed(d, reach) && c.isConnected(nodes) {
+		if nodes.has(c.entry.index) && c.needed&^(nodes&c.inSync) == 0 && check.MustSucceed(d, reach) && c.isConnected(nodes) {
 			return true
 		}
 	}
@@ -175,6 +177,7 @@ func (a *attempt) mustSucceed(c *conditions) bool {
 		return false
 	}
 	d := w.history.DescribeDemand(o)
+	c.needed = c.findReplicas(a.put.Key, w.findOtherN(o))
 	if o.ZoneQuorum == (coordinator.Count{}) {
 		// A change of a TTL first reads the key.
 		canRead := o.Kind != plan.Expire || c.satisfies(check.Demand{Access: check.Reads, Quorum: o.R}, replicas, c.members)
@@ -185,6 +188,24 @@ func (a *attempt) mustSucceed(c *conditions) bool {
 		d.Quorum = d.N/2 + 1
 		return !c.satisfies(d, replicas, zone)
 	})
+}
+
+// findOtherN returns the largest n besides its own for which an operation may need a quorum, or 0 if there is none.
+func (w *world) findOtherN(o *check.Operation) int {
+	n := min(3, w.plan.Nodes)
+	if w.plan.Mix != nil {
+		n = w.plan.Mix.Bucket.N
+	}
+	isSmallWrite := func(op plan.Op) bool {
+		return op.N < n && !op.BucketDefaults && op.Kind != plan.Read && op.Kind != plan.Query
+	}
+	switch {
+	case o.N > n, isSmallWrite(o.Op):
+		return n
+	case slices.ContainsFunc(w.plan.Ops, isSmallWrite):
+		return o.N - 1
+	}
+	return 0
 }
 
 // listQuorumZones returns the zones in which a request to the entry node needs a majority.

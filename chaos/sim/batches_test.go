@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/base/wire"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -212,10 +213,9 @@ func TestBatchLeavesUncertainKeys(t *testing.T) {
 		for _, database := range []int{taggedDB, switchedDB} {
 			r.putBucket(database, database != switchedDB)
 		}
-		var options coordinator.Options
 		expect := func(what string, want, database int, names ...string) {
 			t.Helper()
-			if got := r.countMatched(r.owners[0], options, database, names...); got != want {
+			if got := r.countMatched(r.owners[0], coordinator.Options{}, database, names...); got != want {
 				t.Errorf("%s: %d keys were read, want %d", what, got, want)
 			}
 		}
@@ -232,7 +232,14 @@ func TestBatchLeavesUncertainKeys(t *testing.T) {
 		r.callDirectly(r.owners[0], switchedDB, "HSET", hash, "field", "1")
 		r.wait(time.Second)
 		expect("a key with items", 0, switchedDB, hash)
-		options.N = 5
+		if err := r.runRequest("raise n", func(ctx context.Context) error {
+			change := bucket.Change{Properties: bucket.Properties{N: 5}, KeepPolicy: true}
+			_, err := r.owners[0].process.PutBucket(ctx, r.databases[switchedDB], change)
+			return err
+		}); err != nil {
+			t.Fatal(err)
+		}
+		r.waitForNewN()
 		for i, want := range []int{1, 1, 0} {
 			r.startFault(plan.Pause, r.owners[1+i], nil, 5*time.Second)
 			expect(fmt.Sprint(1+i, " of 5 replicas frozen"), want, switchedDB, "k")

@@ -242,11 +242,17 @@ func (r *disasterRun) readArchivedPoint(at repository.Position) (records recordS
 func (r *disasterRun) checkPromoted(want recordSet) {
 	s, limit := r.standby, r.sched.Now()+time.Minute
 	for _, k := range r.keys {
-		if owners := s.ownersOf(k.Key, k.n); 2*len(slices.DeleteFunc(slices.Clone(owners), isDown)) <= len(owners) {
+		lacksMajority := func(n int) bool {
+			owners := s.ownersOf(k.Key, n)
+			return 2*len(slices.DeleteFunc(slices.Clone(owners), isDown)) <= len(owners)
+		}
+		if lacksMajority(k.n) || lacksMajority(min(k.n, k.bucketN)) {
 			continue
 		}
-		got, err := r.readValues(s.world, k, k.buildOptions())
-		for ; err != nil && r.sched.Now() < limit; got, err = r.readValues(s.world, k, k.buildOptions()) {
+		options := k.buildOptions()
+		options.SkipsSmallerN = true // the key's n is known, so the replicas of other keys may be down
+		got, err := r.readValues(s.world, k, options)
+		for ; err != nil && r.sched.Now() < limit; got, err = r.readValues(s.world, k, options) {
 			r.wait(time.Second)
 		}
 		var values []string

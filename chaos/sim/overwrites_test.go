@@ -141,8 +141,9 @@ func TestOverwriteBesideWipedReplica(t *testing.T) {
 
 func TestOverwriteWithOwnNNeedsOnlyItsReplicas(t *testing.T) {
 	forEachOverwrite(t, func(s *overwriteScene, p coordinator.Put, _ []string) {
-		s.isolate(0)
 		p.N = 1
+		s.must(s.put(0, coordinator.Put{Value: []byte("old"), Options: p.Options})) // all nodes learn of the smaller n
+		s.isolate(0)
 		s.must(s.put(0, p))
 	})
 }

@@ -63,8 +63,18 @@ func (s sweepScene) expectKeys(name string, want int, unread ...string) *coordin
 
 func (s sweepScene) expectRefusal(at *machine) {
 	s.t.Helper()
-	if _, keys, err := s.listBucket(at, s.key.Bucket); err == nil || !strings.Contains(err.Error(), "smaller n") {
+	if _, keys, err := s.listBucket(at, s.key.Bucket); err == nil || !strings.Contains(err.Error(), "try again when all nodes are up") {
 		s.t.Fatalf("%s listed %d keys, error %v; want a refusal because of the smaller n", at.name, keys, err)
+	}
+}
+
+// expectValue reads the key with the defaults at each of the machines.
+func (s sweepScene) expectValue(at ...*machine) {
+	s.t.Helper()
+	for _, m := range at {
+		if err := s.checkNotMissed(m, s.key, 3, 2); err != nil {
+			s.t.Fatalf("read at %s: %v", m.name, err)
+		}
 	}
 }
 
@@ -129,35 +139,112 @@ func TestSmallNOutlivesItsHolder(t *testing.T) {
 	}
 }
 
-// The write reaches no other node, and its holder crashes before it has stored its report. Like data of an earlier release,
-// the key is then known only to a search of the store.
+// The holder crashes before it has reported a sloppy write. Like data of an earlier release, the key is then known only to a search
+// of the store.
 func TestSmallNIsFoundAfterAStart(t *testing.T) {
 	playSweepScene(t, 0, func(s sweepScene) {
 		heal := s.cutOffHolder()
 		s.w.wait(smallNCheckTime)
-		s.writeWithQuorum(s.holder, s.key, 1, 1)
+		s.runStep("write", func(ctx context.Context) error {
+			put := coordinator.Put{Key: s.key, Value: []byte("v"), Options: coordinator.Options{N: 1, Sloppy: true}}
+			_, err := s.holder.process.Coordinator().Put(ctx, put)
+			return err
+		})
 		s.crashHolder()
 		heal()
 		s.w.restartMachine(s.holder)
 		s.w.wait(smallNCheckTime)
+		s.expectValue(s.others...)
 		s.crashHolder()
 		s.expectRefusal(s.others[0])
 	})
 }
 
-func TestSmallNWriteOutlastsSilentNodes(t *testing.T) {
+func TestSmallNIsReadAtOnce(t *testing.T) {
+	for _, roundTrip := range []time.Duration{0, 300 * time.Millisecond} {
+		playSweepScene(t, roundTrip, func(s sweepScene) {
+			s.writeWithQuorum(s.holder, s.key, 1, 1)
+			s.expectValue(s.others...)
+			if r, _, err := s.others[0].process.Replica().Inspect(s.key); err != nil || !r.Absent() {
+				t.Errorf("the second replica has %v, error %v", r, err)
+			}
+		})
+	}
+}
+
+// One node cannot learn of the smaller n, and reads a quorum of the others.
+func TestUnannouncedSmallNNeedsTheQuorum(t *testing.T) {
 	playSweepScene(t, 0, func(s sweepScene) {
-		heal := s.cutOffHolder()
+		heal := narrowScene{director: s.director}.cutBetween([]*machine{s.holder}, s.others[1:2])
 		for _, limit := range []time.Duration{250 * time.Millisecond, 50 * time.Millisecond} {
 			begun := s.w.sched.Now()
 			if s.writeWithQuorum(s.holder, s.key, 1, 1); s.w.sched.Now()-begun > limit {
 				t.Errorf("the write took %v, want at most %v", s.w.sched.Now()-begun, limit)
 			}
 		}
+		s.expectValue(s.others[1])
 		heal()
+		s.cutOffHolder()
+		err := s.w.runCall("write", func(ctx context.Context) error {
+			_, err := s.holder.process.Coordinator().Put(ctx, coordinator.Put{Key: s.key, Options: coordinator.Options{N: 1}})
+			return err
+		})
+		if err == nil || !strings.Contains(err.Error(), "also needs the quorum for n=3") {
+			t.Errorf("a write on an isolated replica: %v", err)
+		}
+	})
+}
+
+// Once all nodes know, a write with n=1 needs no other node.
+func TestAnnouncedSmallNNeedsOneReplica(t *testing.T) {
+	playSweepScene(t, 0, func(s sweepScene) {
+		s.writeWithQuorum(s.holder, s.key, 1, 1)
+		s.cutOffHolder()
 		s.w.wait(smallNCheckTime)
-		s.crashHolder()
-		s.expectRefusal(s.others[0])
+		s.writeWithQuorum(s.holder, s.key, 1, 1)
+	})
+}
+
+// A sloppy delete finds the only copy if it can, and succeeds without it too.
+func TestSloppyDeleteOfSmallN(t *testing.T) {
+	playSweepScene(t, 0, func(s sweepScene) {
+		remove := func(ctx context.Context) error {
+			o := coordinator.Options{Sloppy: true, W: quorum.One}
+			_, err := s.others[0].process.Coordinator().Put(ctx, coordinator.Put{Key: s.key, Tombstone: true, Overwrite: true, Options: o})
+			return err
+		}
+		s.writeWithQuorum(s.holder, s.key, 1, 1)
+		s.runStep("delete", remove)
+		s.expectKeys(s.key.Bucket, 0)
+		narrowScene{director: s.director}.cutBetween(s.others[:1], append(slices.Clone(s.others[1:]), s.holder))
+		s.runStep("delete on an isolated replica", remove)
+	})
+}
+
+func TestNewNodeKnowsSmallN(t *testing.T) {
+	playSweepScene(t, 0, func(s sweepScene) {
+		s.writeWithQuorum(s.holder, s.key, 1, 1)
+		newcomer := s.w.addNode()
+		s.runUntil("the new node serves requests", func() bool { return newcomer.process != nil && newcomer.process.TableStatus().Known })
+		if got := newcomer.process.ListSmallerN(); !slices.Contains(got, 1) {
+			t.Errorf("the new node knows of the factors %v", got)
+		}
+	})
+}
+
+// A write with the bucket's n adds a sibling, so the only record with the first value no longer has a smaller n.
+func TestSmallNEndsOnlyAfterARepair(t *testing.T) {
+	trials.SkipUnlessSlow(t)
+	directPlan(t, plan.Plan{Nodes: 3, Keys: 1, Repairs: core.RepairOptions{Exchange: time.Hour}}, func(_ *testing.T, w *world, d director) {
+		key := w.key(0)
+		owners := w.ownersOf(key, 3)
+		w.wait(smallNCheckTime)
+		d.writeWithQuorum(owners[0], key, 1, 1)
+		d.writeWithQuorum(owners[1], key, 3, 3)
+		d.runUntil("the report is withdrawn", func() bool { return len(owners[1].process.ListSmallerN()) == 0 })
+		if r, _, err := owners[1].process.Replica().Inspect(key); err != nil || len(r.Live) != 2 {
+			t.Errorf("the second replica has %v, error %v; want both values", r, err)
+		}
 	})
 }
 
@@ -235,10 +322,14 @@ func TestSmallNWrittenBehindAMigration(t *testing.T) {
 		for s.w.ownersOf(s.key, 1)[0] != at {
 			s.key.Name += "x"
 		}
-		others := slices.DeleteFunc(slices.Clone(s.w.machines), func(m *machine) bool { return m == at })
-		s.writeWithQuorum(at, s.key, 3, 1)
+		s.writeWithQuorum(at, s.key, 3, 3)
 		s.w.crashMachines([]*machine{at})
-		s.expectRefusal(others[0])
+		s.loseDisk(at, plan.Wipe) // only the reports of the other replicas remain
+		s.w.wait(5 * smallNCheckTime)
+		owners := s.w.ownersOf(s.key, 5)
+		if r, _, _ := owners[1].process.Replica().Inspect(s.key); r.NMax < 5 && !slices.Contains(owners[4].process.ListSmallerN(), 3) {
+			t.Errorf("the record has kept n=%d, but no node reports it", r.NMax)
+		}
 	})
 }
 

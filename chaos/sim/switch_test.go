@@ -45,8 +45,12 @@ func (s *resizeScene) addTwenty(at *machine, o coordinator.Options) (commands []
 		if i == 1 {
 			add.Item = coordinator.Item{Kind: kv.ItemHash, Name: "f"}
 		}
+		m := coordinator.Mutation{Options: o, Key: key, Ops: []coordinator.Op{add}}
 		s.mustRun(at, func(ctx context.Context, c *coordinator.Coordinator) error {
-			_, err := c.Mutate(ctx, coordinator.Mutation{Options: o, Key: key, Ops: []coordinator.Op{add}})
+			if o.N > 3 { // only release 0.8 acknowledged such a write without any of the bucket's replicas
+				return at.serveResolved(ctx, m.ToPut())
+			}
+			_, err := c.Mutate(ctx, m)
 			return err
 		})
 	}

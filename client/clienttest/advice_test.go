@@ -30,7 +30,6 @@ func TestPlainRequestsGetAdvice(t *testing.T) {
 			t.Errorf("%q does not mention %q", text, want)
 		}
 	}
-	expectMention(send("GET", "", 404).Body.String(), "smaller n")
 	for range 100 {
 		send("PUT", "", 204)
 	}

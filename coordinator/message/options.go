@@ -54,11 +54,12 @@ type Options struct {
 	Timeout time.Duration // time limit from the request's arrival to its reply; 0 selects the default
 	// Session, if not nil, makes a read or write of a value part of a session, and receives the new token.
 	Session *Session
-	// AnyN makes the request cover data that was written with a smaller n than the bucket's. Such data may be on a single
-	// replica, so the request needs all replicas. It has no effect in a linearizable bucket, which allows only one n. It is
-	// not encoded: the first node turns it into quorums.
+	// AnyN makes the request need all replicas, so that it also covers data that is on only one of them. It has no effect in a
+	// linearizable bucket. It is not encoded: the first node turns it into quorums.
 	AnyN bool
-	// Factors holds the values of n for which the request needs a quorum besides N, while its bucket's n is changing. The
+	// SkipsSmallerN lets the request miss the keys that were written with a smaller n than the bucket's. It is not encoded.
+	SkipsSmallerN bool
+	// Factors holds the values of n for which the request needs a quorum besides N, because the bucket's keys may have them. The
 	// coordinator sets it when it fills in N, so the reads that a request makes on its own behalf inherit both.
 	Factors bucket.Factors
 

@@ -174,8 +174,8 @@ type ForwardRequest struct {
 	Fresh bool
 	// Clock is the sender's hybrid logical time. It is sent with a mutation or a leaderless overwrite.
 	Clock kv.HLC
-	// Factors is set while the bucket's replication factor is changing. For example, during a change from n=3
-	// to n=5, the write needs a quorum of the first 3 replicas and a quorum of the first 5.
+	// Factors is [Options.Factors]. For example, with the factors 3 and 5,
+	// the write needs a quorum of the first 3 replicas and a quorum of the first 5.
 	Factors bucket.Factors
 	// Retry describes the sender's earlier attempts. It is set only if the receiver is to act as the key's
 	// home, the replica that orders the key's writes.

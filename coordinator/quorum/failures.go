@@ -74,6 +74,10 @@ func Describe(err error) string {
 // DescribeTally returns a human-readable summary of how many replicas have replied and which have failed. For
 // each_quorum and local_quorum, it describes each zone that has too few replies.
 func (p Plan) DescribeTally(t *Tally) string {
+	if i := p.findLostFactor(t); i > 0 {
+		return fmt.Sprintf("%s; the request also needs a quorum of the replicas for n=%d, which the bucket's keys can have",
+			p.describeGroup(t, t.groups[i], t.NeededIn(i)), len(t.groups[i]))
+	}
 	if t.labels == nil {
 		return p.describeGroup(t, t.Owners(), t.Need())
 	}
@@ -86,6 +90,27 @@ func (p Plan) DescribeTally(t *Tally) string {
 	// Remove duplicates, because the same zone may fall short in several ring layouts.
 	slices.Sort(shortfalls)
 	return strings.Join(slices.Compact(shortfalls), "; ")
+}
+
+// HasLostFactor reports whether the only quorums that t cannot reach are those for other values of n than p.N.
+func (p Plan) HasLostFactor(t *Tally) bool { return p.findLostFactor(t) > 0 }
+
+// findLostFactor returns the index of the first replica set that cannot reach its quorum, if that set is for another n than p.N.
+// Otherwise, and for per-zone counts, it returns 0.
+func (p Plan) findLostFactor(t *Tally) int {
+	if p.Factors == 0 || t.labels != nil {
+		return 0
+	}
+	for i, g := range t.groups {
+		switch _, no := t.CountIn(g); {
+		case len(g)-no >= t.NeededIn(i):
+		case i < len(p.View.Active()):
+			return 0
+		default:
+			return i
+		}
+	}
+	return 0
 }
 
 func (p Plan) describeGroup(t *Tally, owners []kv.NodeID, need int) string {

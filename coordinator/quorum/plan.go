@@ -18,8 +18,8 @@ type Plan struct {
 	// Groups holds one list for each active ring layout (there are two during rebalancing): the key's first N
 	// replicas. Only these replicas count toward r and w.
 	Groups [][]kv.NodeID
-	// Factors is set while the bucket's n is changing. It holds the values of n with which its keys may have
-	// been written, for example 3 and 5. The request needs a quorum for each of them: see [Plan.WithFactors].
+	// Factors is set if the bucket's keys may have been written with another n than N, because the bucket's n is changing or
+	// requests have chosen their own. The request needs a quorum for each of these values: see [Plan.WithFactors].
 	//
 	// MaxN is the largest of those values and N. It is 0 in the usual case, where all keys were written with
 	// N.
@@ -148,6 +148,15 @@ func (p Plan) WithFactors(w bucket.Factors) Plan {
 	return p
 }
 
+// WidenWrite returns the plan and the w for a write that must also be stored like one with the larger replication factor n.
+// A w that is the smallest majority of p.N stays so for n. For example, w=1 with p.N=1 needs two of three replicas, and not all.
+func (p Plan) WidenWrite(n int, w Count) (Plan, Count) {
+	if !w.ByZone() && w.Of(p.N) == Quorum.Of(p.N) {
+		w = Quorum
+	}
+	return p.WithFactors(bucket.FactorsOf(n)), w
+}
+
 // NewZonelessTally returns a Tally that counts replies toward c, regardless of the replicas' zones.
 func (p Plan) NewZonelessTally(c Count) *Tally {
 	t := NewTally(c, p.Groups)
@@ -165,8 +174,8 @@ func (p Plan) NewZonelessTally(c Count) *Tally {
 }
 
 // CanSample reports whether requests under the plan may be sampled for starling whatif, which estimates the
-// effect of other r and w values. It is false during rebalancing or a change of the bucket's n, because a
-// request then waits for several replica sets and may need more replies than r or w says.
+// effect of other r and w values. It is false during rebalancing, or if the bucket's keys have several values of n.
+// A request then waits for several replica sets, and may need more replies than r or w says.
 func (p Plan) CanSample() bool { return len(p.Groups) == 1 }
 
 // QuorumAtLeast returns c, or a quorum if c requires fewer replies or is a per-zone count. Procedures (atomic

@@ -96,7 +96,7 @@ func (u Unread) Equal(o Unread) bool {
 type Partial struct {
 	// UnreadN is [Unread.N], in which bit 0 stands for n=1. It counts as a gap only if a bucket or a known record has such an n.
 	UnreadN bucket.Factors `json:"unread_n,omitempty"`
-	// HasOwnN means that there are unread records outside the unread buckets, because requests have set their n.
+	// HasOwnN means that there may be unread records outside the unread buckets, because requests have set their n.
 	HasOwnN bool `json:"own_n,omitempty"`
 	// KeptAt is the time, in Unix milliseconds, before which the unread records have every write. It is 0 if no such time is known.
 	KeptAt int64 `json:"kept_at,omitempty"`
@@ -128,7 +128,7 @@ func (l *Summary) SetPartial(kept Kept, base *Manifest) {
 	if l.HasWholeGap() {
 		return
 	}
-	l.Partial = Partial{UnreadN: l.Unread.N, HasOwnN: kept.HasOwnN}
+	l.Partial = Partial{UnreadN: l.Unread.N, HasOwnN: l.HasOwnN || kept.HasOwnN}
 	switch {
 	case l.Gap() == "" || base == nil || kept.IsMixed:
 	case l.Unsettled: // a minority may have added half of an atomic change, so the unread records stand for no time

@@ -79,6 +79,9 @@ func FactorsOf(n int) Factors {
 // Has reports whether n is in the set.
 func (w Factors) Has(n int) bool { return w&FactorsOf(n) != 0 }
 
+// Below returns the factors that are smaller than n.
+func (w Factors) Below(n int) Factors { return w & (FactorsOf(n) - 1) }
+
 // All returns the factors in ascending order.
 func (w Factors) All() []int {
 	all := make([]int, 0, bits.OnesCount16(uint16(w)))

@@ -4,34 +4,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"
 )
-
-func TestNotFoundSuggestsSmallerN(t *testing.T) {
-	deleted := coordinator.GetResult{Deleted: true, Token: newToken(1, 1)}
-	expired := coordinator.GetResult{Token: newToken(1, 1)}
-	for _, c := range []struct {
-		query  string
-		result coordinator.GetResult
-		want   bool
-	}{
-		{query: "", want: true},
-		{query: "?n=2&r=1", want: true},
-		{query: "?n=1"},
-		{query: "?r=all"},
-		{query: "?exact=true"},
-		{result: deleted},
-		{result: expired},
-	} {
-		store := fixedReadKV(c.result)
-		a := startServer(t, store).do("GET", "/v1/kv/b/k"+c.query, "")
-		if a.status != 404 || strings.Contains(a.body, "smaller n") != c.want || len(store.requestLog()) != 1 {
-			t.Errorf("%+v: got %d %s after the reads %q", c, a.status, a.body, store.requestLog())
-		}
-	}
-}
 
 // Siblings from many writers have a long context. The advice must not be what overflows a proxy's buffer.
 func TestAdviceYieldsToProxyBuffer(t *testing.T) {

@@ -132,9 +132,11 @@ func (a *admission) syncLayouts(ctx context.Context, with kv.NodeID) error {
 	return err
 }
 
-// syncTables syncs the bucket table and the access table with a member, in both directions.
+// syncTables syncs the bucket table, the access table and the reports of keys with a smaller n with a member, in both directions.
 func (a *admission) syncTables(ctx context.Context, with kv.NodeID) error {
-	for _, syncTable := range []func(context.Context, kv.NodeID) error{newBucketAdmin(a.core).SyncWith, newAccessAdmin(a.core).SyncWith} {
+	for _, syncTable := range []func(context.Context, kv.NodeID) error{
+		newBucketAdmin(a.core).SyncWith, newAccessAdmin(a.core).SyncWith, a.core.fetchSmallN,
+	} {
 		if err := syncTable(ctx, with); err != nil {
 			return err
 		}

@@ -40,13 +40,25 @@ func (c *Core) openSmallN() (err error) {
 	return err
 }
 
+// fetchSmallN fetches a member's reports of keys with a smaller n. A node that is a member at its first start has founded the cluster.
+// It needs none, because no write can have relied on a report that a member has never received.
+func (c *Core) fetchSmallN(ctx context.Context, from kv.NodeID) error {
+	if _, isMember := c.views.Current().Member(c.id); isMember && c.store.Starts() <= 1 && !c.opts.Emptied {
+		return nil
+	}
+	return c.smallN.SyncWith(ctx, from)
+}
+
+// ListSmallerN returns, in ascending order, each n that some keys may have although their bucket's n is larger.
+func (c *Core) ListSmallerN() []int { return c.smallN.CollectFactors().All() }
+
 // connectProtocols completes the protocols that need the peer client.
 func (c *Core) connectProtocols() {
 	c.pledges.Connect(c.replica, c.client)
 	c.migrator = migration.New(migration.Config{
 		Self: c.id, Node: protocolAdapter{c}, Store: c.store, Replica: c.replica, Buckets: newBucketAdmin(c).Syncer,
 		DefaultN: c.opts.Defaults.N, OldWrites: c.opts.Repairs.OldWrites, Log: c.world.Log,
-		SetMigrating: c.smallN.SetMigrating, ReviewReplicas: c.linkSetup.ReviewReplicas,
+		ReviewReplicas: c.linkSetup.ReviewReplicas,
 	})
 }
 

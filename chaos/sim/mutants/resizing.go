@@ -24,8 +24,8 @@ func resizeBugs() []plantedBug {
 			name: "a request that names n skips the quorum of another n", breaks: "a linearizable bucket's n can change at any time",
 			pkg: "./chaos/sim", test: "TestRequestNamesTheNewN",
 			file: "coordinator/internal/fanout/settings.go",
-			old:  "o.N == 0 || (b.HasHomes && o.N == n)",
-			new:  "o.N == 0",
+			old:  "o.N = cmp.Or(o.N, n)",
+			new:  "if o.N != 0 {\n\t\treturn o\n\t}\n\to.N = n",
 		},
 		{
 			name: "a home's leaves omit records of another n", breaks: "a home has every committed change",

@@ -7,8 +7,8 @@ func transitionBugs() []plantedBug {
 			name: "inner reads skip the old quorum during a migration", breaks: "a bucket's n can change at any time",
 			pkg: "./chaos/sim", test: "TestInnerReadsNeedTheOldQuorum",
 			file: "coordinator/internal/fanout/settings.go",
-			old:  "o.Factors|b.Factors\n\t}",
-			new:  "o.Factors|b.Factors\n\t} else {\n\t\to.Factors = 0\n\t}",
+			old:  "o.N = cmp.Or(o.N, n)",
+			new:  "if o.N != 0 {\n\t\to.Factors = 0\n\t\treturn o\n\t}\n\to.N = n",
 		},
 		{
 			name: "turning homes on starts no migration", breaks: "a home sees the writes that were made with w=1 or a smaller n",

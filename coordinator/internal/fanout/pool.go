@@ -41,7 +41,7 @@ type Config struct {
 	Repairs  message.Repairs
 	Matcher  message.Matcher // if nil, every read is a full query
 	Sessions Sessions        // required only for the requests of sessions
-	SmallN   SmallNAnnouncer // may be nil
+	SmallN   SmallNTracker   // may be nil
 	Space    Space           // if nil, only the store refuses writes for lack of space
 	Defaults Defaults
 	// KeepsTombstones and KeepsExpired are how long garbage collection spares tombstones and expired data by default.
@@ -88,12 +88,17 @@ type Config struct {
 	Log           *zap.Logger
 }
 
-// SmallNAnnouncer informs the other nodes that this node stores keys with a smaller n than their bucket's.
-type SmallNAnnouncer interface {
-	// NeedsAnnouncement reports whether the bucket has such keys and has not been announced. It must not block.
-	NeedsAnnouncement(bucket string) bool
-	// Announce returns once all live nodes have replied, or ctx is done.
-	Announce(ctx context.Context, bucket string)
+// SmallNTracker knows which buckets hold keys with a smaller n than the bucket's, and informs the other nodes of this node's.
+// Its methods must not block.
+type SmallNTracker interface {
+	// FindSmallestN returns the smallest n of the bucket's keys, or 0 if none is smaller than the bucket's.
+	FindSmallestN(bucket string) int
+	// BeginWrite starts to inform all nodes of a write with a smaller n, and returns how long ago the first such write did so.
+	// If it succeeds, they keep that knowledge at least until EndWrite.
+	BeginWrite(bucket string, n int) (age time.Duration, ok bool)
+	EndWrite(bucket string)
+	// IsAnnounced reports whether all nodes know of the writes that have begun.
+	IsAnnounced(bucket string) bool
 }
 
 // Pool holds what all requests of one node share: the configuration, goroutines, timers and measurements of peers.

@@ -8,6 +8,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/bucket/smalln"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -26,15 +27,32 @@ func (p *Pool) BucketOf(key kv.Key) (bucket.Entry, error) {
 	return p.Bucket(key.Bucket)
 }
 
-// ResolveN fills in o.N and o.Factors for a request to the bucket b. It is the one place that decides which quorums a
-// request needs while n is changing, and it is safe to repeat.
+// ResolveN fills in o.N and o.Factors for a request to the bucket b, which has the given name. It is the one place that decides
+// which quorums a request needs, and it is safe to repeat. A zero o.R or o.W stands for a majority.
 //
-// A request that leaves n to its bucket needs a quorum for each of the bucket's factors. Otherwise, after a change from
-// 3 to 5, it could read replicas 3 to 5 and miss a write on replicas 1 and 2. A request that chooses its n needs only
-// that quorum, unless it names the n of a linearizable bucket: a home would overwrite the writes that it missed.
-func (p *Pool) ResolveN(b *bucket.Entry, o message.Options) message.Options {
-	if n := b.NOrDefault(p.Defaults.N); o.N == 0 || (b.HasHomes && o.N == n) {
-		o.N, o.Factors = n, o.Factors|b.Factors
+// A key's replicas for one n are the first of its replicas for any larger n. A quorum of the larger set can therefore miss a write
+// on the smaller one: replicas 3 to 5 lack a write on replicas 1 and 2. So a request also needs a quorum for each smaller n that
+// the bucket's keys may have:
+//
+//   - the bucket's n, if the request has chosen a larger one;
+//   - each n that other requests have chosen for keys that still exist;
+//   - the old n, while the bucket's n is changing. Unless the request has chosen a smaller n, that applies to a larger old n too.
+func (p *Pool) ResolveN(name string, b *bucket.Entry, o message.Options) message.Options {
+	n := b.NOrDefault(p.Defaults.N)
+	o.N = cmp.Or(o.N, n)
+	switch {
+	case o.N < n:
+		o.Factors |= b.Factors.Below(o.N)
+	case o.N > n:
+		o.Factors |= b.Factors | bucket.FactorsOf(n)
+	default:
+		o.Factors |= b.Factors
+	}
+	if p.SmallN == nil || b.HasHomes || o.SkipsSmallerN { // a new home reads such keys from all nodes
+		return o
+	}
+	if smallest := p.SmallN.FindSmallestN(name); smallest > 0 {
+		o.Factors |= smalln.ChooseFactors(smallest, min(o.N, n), o.R.IsMajority(o.N) && o.W.IsMajority(o.N))
 	}
 	return o
 }
@@ -118,9 +136,6 @@ func (p *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, e
 	if err := p.checkPlacement(key.Bucket, &b, &o); err != nil {
 		return o, err
 	}
-	if o = p.ResolveN(&b, o); o.N < 1 || o.N > kv.MaxN {
-		return o, message.BadRequest("n=%d: use 1 to %d replicas", o.N, kv.MaxN)
-	}
 	if o.AnyN = o.AnyN && !b.HasHomes; o.AnyN {
 		o.R, o.W = quorum.All, quorum.All
 	}
@@ -129,6 +144,9 @@ func (p *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, e
 	}
 	if o.W, err = p.resolveCount(o.W, b.W, p.Defaults.W); err != nil {
 		return o, err
+	}
+	if o = p.ResolveN(key.Bucket, &b, o); o.N < 1 || o.N > kv.MaxN {
+		return o, message.BadRequest("n=%d: use 1 to %d replicas", o.N, kv.MaxN)
 	}
 	if o.Timeout == 0 {
 		o.Timeout = p.Defaults.Timeout

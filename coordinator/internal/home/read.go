@@ -53,7 +53,7 @@ func (sq *Sequencer) planForHome(v ring.View, key kv.Key) (quorum.Plan, error) {
 	if err != nil {
 		return quorum.Plan{}, err
 	}
-	return sq.pool.ResolveN(&b, message.Options{}).BuildPlan(v, key)
+	return sq.pool.ResolveN(key.Bucket, &b, message.Options{}).BuildPlan(v, key)
 }
 
 func (sq *Sequencer) sendExact(

@@ -23,7 +23,7 @@ func (sq *Sequencer) PutAtHome(ctx context.Context, p message.Put, b bucket.Entr
 	ctx, cancel := sq.pool.WithTimeout(ctx, p.Timeout)
 	defer cancel()
 	batch := sq.NewWriteBatch()
-	p.Options = sq.pool.ResolveN(&b, p.Options) // the write may have been admitted before the bucket had homes
+	p.Options = sq.pool.ResolveN(p.Key.Bucket, &b, p.Options) // the write may have been admitted before the bucket had homes
 	w, _ := batch.Begin(ctx, &p)
 	batch.Send(ctx)
 	batch.Await(ctx)

@@ -200,7 +200,7 @@ func (m *Manager) acquireLease(ctx context.Context, key kv.Key) (*Lease, error) 
 	for pause := firstPause; ; pause = min(2*pause, message.MaxLeasePause) {
 		var l *Lease
 		// The request's own n is ignored: all nodes must request the lease from the same replicas.
-		err := m.pool.RunWithPlan(ctx, key, m.pool.ResolveN(&b, message.Options{}), func(pl quorum.Plan) (err error) {
+		err := m.pool.RunWithPlan(ctx, key, m.pool.ResolveN(key.Bucket, &b, message.Options{}), func(pl quorum.Plan) (err error) {
 			l, err = m.requestOnce(ctx, pl, key)
 			return err
 		})

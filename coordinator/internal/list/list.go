@@ -64,7 +64,7 @@ type List struct {
 	// PartlyRemoved prepares a delete. It also lists the deleted keys that are [ListedKey.IsDisputed]. If w is a majority,
 	// so is r, or the delete could miss an acknowledged key and still succeed.
 	PartlyRemoved bool
-	// Sweep, if not nil, makes the listing cover the keys that were written with a smaller n.
+	// Sweep, if not nil, makes the listing part of a request on the whole bucket.
 	Sweep *Sweep
 	// Detail requests [ListedKey.Size] and [ListedKey.Read]. The page then also ends at about [message.MaxListedBytes].
 	Detail message.Detail
@@ -77,8 +77,8 @@ type List struct {
 	//  3. The home returns, and the key is alive.
 	ConfirmAbsence bool
 
-	homesSweep *Sweep    // takes the place of Sweep in a linearizable bucket
-	stopAt     time.Time // when to return a short page, if few keys match or many must be read
+	alternative string    // ends an error that is due to keys with a smaller n: see [Sweep.Alternative]
+	stopAt      time.Time // when to return a short page, if few keys match or many must be read
 }
 
 // chooseR returns how many replicas the listing needs: see [List.PartlyRemoved]. The options must be resolved.
@@ -87,6 +87,19 @@ func (l *List) chooseR() quorum.Count {
 		return quorum.Quorum
 	}
 	return l.R
+}
+
+// applySweep takes over the settings of l.Sweep, and keeps the sweep only if the listing should read all replicas of the bucket b.
+func (l *List) applySweep(b *bucket.Entry) {
+	if l.Sweep == nil {
+		return
+	}
+	if l.SkipsSmallerN = l.Sweep.QuorumOnly; l.Sweep.Alternative != "" {
+		l.alternative = ", or " + l.Sweep.Alternative
+	}
+	if b.HasHomes || l.Sweep.QuorumOnly {
+		l.Sweep = nil
+	}
 }
 
 func (l *List) isLate() bool { return time.Now().After(l.stopAt) }
@@ -154,6 +167,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	key := kv.Key{Bucket: l.Bucket, Name: "-"} // only the bucket matters, so any name will do
 	b, err := ls.pool.BucketOf(key)
 	if err == nil {
+		l.applySweep(&b)
 		l.Options, err = ls.pool.ResolveOptions(key, l.Options)
 	}
 	if err != nil {
@@ -166,9 +180,6 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 		return Result{}, message.WithoutOutcome(message.BadRequest("a prefix or bound is too long: use at most %d bytes", kv.MaxKeyBytes))
 	}
 	l.R = l.chooseR()
-	if b.HasHomes {
-		l.Sweep, l.homesSweep = nil, l.Sweep
-	}
 	trace.From(ctx).NoteQuorum(trace.Quorum{N: l.N, R: l.R.String()})
 	l.stopAt = time.Now().Add(l.Timeout / 4)
 	ctx, cancel := ls.pool.WithTimeout(ctx, l.Timeout)
@@ -217,8 +228,8 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 	fetch := l
 	fetch.Limit = count
 	lists, covered, err := ls.fetchLists(ctx, p, fetch, b, out.Next, nil)
-	if err == nil && b.IsMigrating() {
-		err = l.homesSweep.checkMigrated(lists)
+	if err == nil && b.HasHomes && b.IsMigrating() {
+		err = l.checkMigrated(lists)
 	}
 	if err != nil {
 		return false, err
@@ -337,9 +348,10 @@ func (ls *Lister) fetchLists(
 		return nil, nil, err
 	}
 	if state, at := covered.progress(); state == quorum.Lost {
-		return nil, nil, ShortfallError(ctx, planAt(at), covered.tallyOf(at))
+		return nil, nil, l.explainShortfall(ctx, planAt(at), covered.tallyOf(at))
 	}
-	return lists, covered, l.Sweep.recordListing(ctx, covered, lists, planAt)
+	l.Sweep.recordListing(covered, p)
+	return lists, covered, nil
 }
 
 // collectLists sends req to the nodes that covered chooses, until every partition has its quorum or one cannot get it.
@@ -369,7 +381,7 @@ func (ls *Lister) collectLists(
 		callNodes(covered.nextNodes())
 		state, _ := covered.progress()
 		covered.extendWait(state, func() { rescue.Reset(chooseSweepWait(ctx, time.Since(begun), roundTrip)) })
-		if state == quorum.Lost || (state == quorum.Reached && !sweep.awaitsReplies(covered, lists, ls.pool.Cluster.Alive)) {
+		if state == quorum.Lost || (state == quorum.Reached && !sweep.awaitsReplies(covered, ls.pool.Cluster.Alive)) {
 			ls.observeUnanswered(silent)
 			return lists, nil
 		}

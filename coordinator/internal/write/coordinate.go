@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
 )
@@ -18,6 +19,20 @@ import (
 // Coordinate executes a leaderless write on the replicas in pl, with this node as its coordinator. If req names an unreachable replica,
 // this node acts as the fallback for that replica.
 func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.ForwardRequest) (message.PutResult, error) {
+	b, err := wr.pool.BucketOf(req.Put.Key)
+	if err != nil {
+		return message.PutResult{}, err
+	}
+	if max(pl.N, pl.MaxN) < b.NOrDefault(wr.pool.Defaults.N) && wr.pool.SmallN != nil {
+		return wr.coordinateSmallN(ctx, pl, req, &b)
+	}
+	return wr.coordinateOn(ctx, pl, req, &b)
+}
+
+// coordinateOn runs the steps of a write to the bucket b, once pl is final.
+func (wr *Writer) coordinateOn(
+	ctx context.Context, pl quorum.Plan, req message.ForwardRequest, b *bucket.Entry,
+) (message.PutResult, error) {
 	// 1. Refuse a write that cannot reach w replicas, while it is still certain that nothing was stored.
 	if !req.Put.Sloppy {
 		if err := wr.CheckReachable(ctx, pl, req.Put); err != nil {
@@ -25,14 +40,7 @@ func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.Fo
 			return message.PutResult{}, err
 		}
 	}
-	b, err := wr.pool.BucketOf(req.Put.Key)
-	if err != nil {
-		return message.PutResult{}, err
-	}
-	if pl.N < b.NOrDefault(wr.pool.Defaults.N) {
-		defer wr.announceSmallN(ctx, req.Put.Key.Bucket)
-	}
-	in := wr.beginAttempt(req, pl, &b)
+	in := wr.beginAttempt(req, pl, b)
 
 	// 2. Decide what to read from other replicas first. A plain put plans no read.
 	reads := in.planRead(wr.pool.Self, wr.pool.Clock.Time())
@@ -160,6 +168,10 @@ func unreachableError(pl quorum.Plan, w quorum.Count, t *quorum.Tally, code kv.C
 	e.Outcome, e.W, e.Acked = kv.NotApplied, t.Need(), nil
 	if w.ByZone() {
 		e.Message = fmt.Sprintf("w=%v cannot be reached, nothing was written: %s; w=quorum counts all zones together", w, pl.DescribeTally(t))
+		return e
+	}
+	if pl.HasLostFactor(t) {
+		e.Message = fmt.Sprintf("too few replicas are reachable, nothing was written: %s; start the missing nodes", pl.DescribeTally(t))
 		return e
 	}
 	e.Message = fmt.Sprintf("fewer than w=%d replicas are reachable, nothing was written: missing %s; start those nodes, or, in a bucket "+

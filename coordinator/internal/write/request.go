@@ -93,6 +93,9 @@ func (wr *Writer) beginAttempt(r message.ForwardRequest, pl quorum.Plan, b *buck
 	in := NewRequest(r, pl, b)
 	in.ClockOffset, in.isEarlyRetry = wr.pool.Clock.Ahead(), !in.Fresh && wr.isEarly(in.WriteID)
 	in.hasBucketN, in.isUpgraded = pl.N == b.NOrDefault(wr.pool.Defaults.N), wr.pool.OldestRelease() >= release.V09
+	if in.Sloppy { // see selectWriteFactors
+		in.factors |= wr.pool.ResolveN(in.Key.Bucket, b, in.Options).Factors
+	}
 	if in.Tombstone && in.Overwrite && in.Condition.IfMatchAny && !in.Sloppy && !b.HasHomes {
 		if defaults, err := wr.pool.ResolveOptions(in.Key, message.Options{N: in.N}); err == nil { // Admit has reported any error
 			in.defaultR = defaults.R
@@ -197,15 +200,25 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 		return p, b, message.BadRequest("bucket %s is reserved for a Redis database, so a write needs a majority of the default n replicas: "+
 			"use w=quorum without n or sloppy, or first create the bucket with starling bucket set", p.Key.Bucket)
 	}
-	for n := 1; p.AnyN && n < p.N; n++ { // the read before a write ignores r, but needs a quorum for each factor
-		p.Factors |= bucket.FactorsOf(n)
-	}
+	p.Factors = selectWriteFactors(&p, &b)
 	if err := cmp.Or(p.Validate(), p.CheckExclusive(), p.CheckSession(), wr.pool.AdoptSession(p.Session)); err != nil {
 		return p, b, err
 	}
 	p, err = p.ApplyBucket(&b)
 	p.R = quorum.Quorum // Writes do not use r, but it is forwarded with them. Set a value that older releases can decode too.
 	return p, b, err
+}
+
+// selectWriteFactors returns the factors whose quorums must store a write to the bucket b. A sloppy write must succeed with any w nodes,
+// and no read is guaranteed to see it. So only its read of the old versions includes the quorums that other requests' n has added.
+func selectWriteFactors(p *message.Put, b *bucket.Entry) bucket.Factors {
+	switch {
+	case !p.Sloppy:
+		return p.Factors
+	case b.IsMigrating():
+		return p.Factors & b.Factors
+	}
+	return 0
 }
 
 // checkRequestedN returns an error if a write asks for a replication factor that its bucket b does not allow.

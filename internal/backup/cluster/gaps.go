@@ -43,7 +43,7 @@ func (s *router) listOwners(partition int) []string {
 	return s.cluster.Layout.Partitions[partition]
 }
 
-// markGaps sets Unread, Lost and NoQuorum in the summaries of snapshots that were just taken. It uses the reports that starling
+// markGaps sets Unread, Lost, NoQuorum and HasOwnN in the summaries of snapshots that were just taken. It uses the reports that starling
 // doctor reads, so it also works with nodes of release 0.5.
 func (s *Client) markGaps(ctx context.Context, summaries []backup.Summary) error {
 	wasRead := make(map[string]bool)
@@ -94,7 +94,7 @@ func findUnreadFactors(owners, unreachable []string) (factors bucket.Factors) {
 	return factors
 }
 
-// assessPartition sets l.Unread, l.Lost and l.NoQuorum, given the partition's preference list and the reports of the members.
+// assessPartition sets l.Unread, l.Lost, l.NoQuorum and l.HasOwnN, given the partition's preference list and the members' reports.
 func assessPartition(l *backup.Summary, owners []string, factors backup.BucketFactors, reports map[string]*schema.RepairState) {
 	l.Unread = backup.Unread{N: l.Unread.N | findUnreadFactors(owners, l.Unreachable), Buckets: factors}
 	mayBeIntact := slices.ContainsFunc(owners, func(name string) bool {
@@ -110,6 +110,15 @@ func assessPartition(l *backup.Summary, owners []string, factors backup.BucketFa
 	if !mayBeIntact {
 		l.NoQuorum, l.NoQuorumN = true, 0
 	}
+	l.HasOwnN = !l.HasWholeGap() && l.Unread.N&collectSmallerN(reports) != 0
+}
+
+// collectSmallerN returns each n that some keys may have although their bucket's n is larger.
+func collectSmallerN(reports map[string]*schema.RepairState) (factors bucket.Factors) {
+	for _, report := range reports {
+		factors |= collectFactors(report.SmallerN)
+	}
+	return factors
 }
 
 // reportBackup tells the nodes about a finished backup or restore point, and reports whether any has recorded it.

@@ -143,8 +143,8 @@ func (d *delta) explainUnread() error {
 func (d *delta) advancePart(earlier *followedPart) followedPart {
 	l, kept := d.summary, d.describeKept()
 	next := followedPart{
-		tree: *d.tree, reap: l.Reap, partial: backup.Partial{UnreadN: l.Unread.N, HasOwnN: kept.HasOwnN}, unreachable: l.Unreachable,
-		began: d.began, readAt: d.began,
+		tree: *d.tree, reap: l.Reap, partial: backup.Partial{UnreadN: l.Unread.N, HasOwnN: l.HasOwnN || kept.HasOwnN},
+		unreachable: l.Unreachable, began: d.began, readAt: d.began,
 	}
 	if kept.Any {
 		next.reap = earlier.reap // see [inheritance.inheritRecord]

@@ -36,8 +36,6 @@ type Config struct {
 	DefaultN int
 	// OldWrites is how long writes may still use a bucket's old n after all nodes know the new one. Zero selects a default.
 	OldWrites time.Duration
-	// SetMigrating is called with a bucket's name before its records are rewritten, and with "" afterward.
-	SetMigrating func(name string)
 	// ReviewReplicas checks whether a linked bucket has lost a majority of its replicas.
 	ReviewReplicas func(ctx context.Context, name string) error
 	Log            *zap.Logger
@@ -173,8 +171,6 @@ func (m *Migrator) advanceBucket(ctx context.Context, name string) error {
 		if ready, err := m.prepareBucket(ctx, name, e); err != nil || !ready {
 			return err
 		}
-		m.cfg.SetMigrating(name)
-		defer m.cfg.SetMigrating("")
 		if err := m.migrateBucket(ctx, name, e.NOrDefault(m.cfg.DefaultN)); err != nil {
 			return err
 		}

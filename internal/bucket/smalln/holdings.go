@@ -1,6 +1,7 @@
 package smalln
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 	"time"
@@ -13,37 +14,74 @@ import (
 //
 // It remembers one example record for each bucket. As long as that record exists, the node need not search for others.
 type Holdings struct {
-	version uint64
-	buckets map[string]*holding
+	version   uint64
+	announced uint64 // the latest version that all nodes have stored
+	buckets   map[string]*holding
 }
 
 type holding struct {
-	example   kv.Slot // zero if the bucket is known only from an earlier report
-	confirmed bool    // a record has been noted since the last BeginCheck
-	announced bool    // a write has tried to inform all other nodes
+	n       int     // the smallest n of the bucket's records
+	found   int     // the smallest n that has been noted since the last BeginCheck, or 0
+	example kv.Slot // a record with that n; zero if the bucket is known only from a report or from a write in progress
+	writes  int     // the writes between BeginWrite and EndWrite
+
+	// since is the version from which all reports have covered n, and addedAt the time at which this process made that version.
+	since   uint64
+	addedAt time.Time
 }
 
 // Note adds a record with a smaller n, and reports whether that has changed the report.
-func (h *Holdings) Note(record kv.Slot, now time.Time) (changed bool) {
-	held, changed := h.addBucket(record.Key.Bucket)
-	held.example, held.confirmed = record, true
-	if changed {
-		h.raiseVersion(now)
+func (h *Holdings) Note(record kv.Slot, n int, now time.Time) (changed bool) {
+	held, changed := h.confirmN(record.Key.Bucket, n, now)
+	if held.found == n {
+		held.example = record
 	}
 	return changed
 }
 
-func (h *Holdings) addBucket(name string) (held *holding, isNew bool) {
-	if h.buckets[name] == nil && len(h.buckets) >= MaxBuckets {
+// BeginWrite adds a write with a smaller n to the report, and keeps it there until [Holdings.EndWrite]. It returns the time since
+// which the report has covered the write. If the report has no room for the bucket, it does nothing and returns false.
+func (h *Holdings) BeginWrite(name string, n int, now time.Time) (addedAt time.Time, ok bool) {
+	if !h.hasRoomFor(name) {
+		return addedAt, false
+	}
+	held, _ := h.confirmN(name, n, now)
+	held.writes++
+	return held.addedAt, true
+}
+
+// EndWrite ends a write for which [Holdings.BeginWrite] has succeeded. If the write has stored a record, that must have been noted.
+func (h *Holdings) EndWrite(name string) { h.buckets[name].writes-- }
+
+func (h *Holdings) hasRoomFor(name string) bool {
+	return h.buckets[name] != nil || len(h.buckets) < MaxBuckets
+}
+
+// confirmN makes the report cover n, and keeps a check in progress from withdrawing that.
+func (h *Holdings) confirmN(name string, n int, now time.Time) (held *holding, changed bool) {
+	if held, changed = h.lowerN(name, n); changed {
+		h.raiseVersion(now)
+		held.since, held.addedAt = h.version, now
+	}
+	held.found = min(cmp.Or(held.found, n), n)
+	return held, changed
+}
+
+func (h *Holdings) lowerN(name string, n int) (held *holding, changed bool) {
+	if !h.hasRoomFor(name) {
 		name = AllBuckets
 	}
 	if h.buckets == nil {
 		h.buckets = make(map[string]*holding)
 	}
-	if isNew = h.buckets[name] == nil; isNew {
+	if h.buckets[name] == nil {
 		h.buckets[name] = new(holding)
 	}
-	return h.buckets[name], isNew
+	held = h.buckets[name]
+	if changed = held.n == 0 || n < held.n; changed {
+		held.n = n
+	}
+	return held, changed
 }
 
 // raiseVersion uses the clock, so that the first report after a lost disk usually supersedes the forgotten ones.
@@ -58,67 +96,73 @@ func (h *Holdings) Adopt(earlier Report) {
 		return
 	}
 	for _, name := range earlier.Buckets {
-		h.addBucket(name)
+		h.lowerN(name, earlier.countName(name))
 	}
 	if h.version = earlier.Version; !slices.Equal(h.BuildReport().Buckets, earlier.Buckets) {
 		h.version++
+	}
+	for _, held := range h.buckets { // some nodes have kept the earlier report, and ignored those of this process
+		held.since = h.version
 	}
 }
 
 // BuildReport returns the node's current report.
 func (h *Holdings) BuildReport() Report {
-	return Report{Version: h.version, Buckets: slices.Sorted(maps.Keys(h.buckets))}
-}
-
-func (h *Holdings) findHolding(name string) *holding {
-	if held := h.buckets[name]; held != nil {
-		return held
+	names := slices.Sorted(maps.Keys(h.buckets))
+	var repeated []string
+	for _, name := range names {
+		repeated = append(repeated, slices.Repeat([]string{name}, h.buckets[name].n)...)
 	}
-	return h.buckets[AllBuckets]
+	if len(repeated) > maxNames {
+		repeated = names // n=1 covers every other n
+	}
+	return Report{Version: h.version, Buckets: repeated}
 }
 
 // Has reports whether the node's report matches the bucket.
-func (h *Holdings) Has(name string) bool { return h.findHolding(name) != nil }
-
-// NeedsAnnouncement reports whether the bucket has been added, and [Holdings.MarkAnnounced] has not been called since.
-func (h *Holdings) NeedsAnnouncement(name string) bool {
-	held := h.findHolding(name)
-	return held != nil && !held.announced
+func (h *Holdings) Has(name string) bool {
+	return h.buckets[name] != nil || h.buckets[AllBuckets] != nil
 }
 
-// MarkAnnounced records that further writes to the bucket need not wait for the other nodes.
-func (h *Holdings) MarkAnnounced(name string) {
-	if held := h.findHolding(name); held != nil {
-		held.announced = true
-	}
+// MarkAnnounced records that this node and all others have stored the report with the given version.
+func (h *Holdings) MarkAnnounced(version uint64) { h.announced = version }
+
+// IsAnnounced reports whether all nodes know of the bucket's records and of its writes in progress.
+func (h *Holdings) IsAnnounced(name string) bool {
+	held := h.buckets[name]
+	return held != nil && held.since <= h.announced
 }
 
-// BeginCheck marks all buckets as unconfirmed, and returns their example records. The caller notes those that still have
-// a smaller n. Unless that confirms all buckets, it then searches the store and calls [Holdings.DropUnconfirmed].
+// BeginCheck marks all buckets without a write in progress as unconfirmed, and returns the example records. The caller notes those
+// that still have a smaller n. Unless that confirms all buckets, it then searches the store and calls [Holdings.DropUnconfirmed].
 func (h *Holdings) BeginCheck() (examples []kv.Slot) {
-	for _, name := range h.BuildReport().Buckets {
+	for _, name := range slices.Sorted(maps.Keys(h.buckets)) {
 		held := h.buckets[name]
-		if held.confirmed = false; held.example != (kv.Slot{}) {
+		if held.found = 0; held.writes > 0 {
+			held.found = held.n
+		}
+		if held.example != (kv.Slot{}) {
 			examples = append(examples, held.example)
 		}
 	}
 	return examples
 }
 
-// IsConfirmed reports whether a record of each bucket has been noted since [Holdings.BeginCheck].
-func (h *Holdings) IsConfirmed() bool {
-	for _, held := range h.buckets {
-		if !held.confirmed {
-			return false
-		}
-	}
-	return true
+// ListUnconfirmed returns the sorted names of the buckets in which no record with the reported n has been noted since
+// [Holdings.BeginCheck].
+func (h *Holdings) ListUnconfirmed() []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(h.buckets)), func(name string) bool {
+		return h.buckets[name].found == h.buckets[name].n
+	})
 }
 
-// DropUnconfirmed removes the buckets of which no record has been noted since [Holdings.BeginCheck].
+// DropUnconfirmed reduces the report to what has been noted since [Holdings.BeginCheck].
 func (h *Holdings) DropUnconfirmed(now time.Time) {
-	if !h.IsConfirmed() {
-		maps.DeleteFunc(h.buckets, func(_ string, held *holding) bool { return !held.confirmed })
+	for _, name := range h.ListUnconfirmed() {
+		held := h.buckets[name]
+		if held.n = held.found; held.n == 0 {
+			delete(h.buckets, name)
+		}
 		h.raiseVersion(now)
 	}
 }

@@ -1,5 +1,5 @@
-// Package smalln records which buckets hold keys that were written with a smaller n than the bucket's. A read quorum can
-// miss such a key, so a request on the whole bucket needs all replicas.
+// Package smalln records which buckets hold keys that were written with a smaller n than the bucket's. The bucket's quorum
+// can miss such a key, so every request to the bucket also needs a quorum of the key's first replicas: see [ChooseFactors].
 //
 // Each node reports on its own store, and all nodes keep all reports. The fact therefore remains known while the only
 // node with such a key is down. Only a report's author replaces it, because no other node can tell that the keys are gone.
@@ -26,24 +26,47 @@ const (
 
 	formatVersion = 1
 	maxReports    = 1 << 16
+	maxNames      = MaxBuckets + 1 // in one report, with all repetitions
 )
 
-// IsSmall reports whether a record's replication factor is below all those for which the bucket's requests gather a quorum.
-// n is 0 for an absent record. A linearizable bucket has such records only until its migration ends.
-//
-// isPassed is true if the bucket's migration may already have passed the record on this node. The record then keeps its n
-// after the quorum for that n is gone, so it counts as small from the start.
-func IsSmall(n int, b *bucket.Entry, defaultN int, isPassed bool) bool {
-	if n == 0 || n >= b.NOrDefault(defaultN) || (b.HasHomes && !b.IsMigrating()) {
+// IsSmall reports whether a record's replication factor is below its bucket's. n is 0 for an absent record. In a linearizable bucket,
+// only a record that was written without a home counts: its n is below all those that the bucket is migrating from.
+func IsSmall(n int, b *bucket.Entry, defaultN int) bool {
+	if n == 0 || n >= b.NOrDefault(defaultN) {
 		return false
 	}
-	return len(b.Uses) == 0 || n < int(b.Uses[0].N) || (isPassed && !b.HasHomes)
+	return !b.HasHomes || (b.IsMigrating() && (len(b.Uses) == 0 || n < int(b.Uses[0].N)))
+}
+
+// ChooseFactors returns the further values of n for which a request needs a quorum, if keys may have been written with any n from
+// smallest up to, but not including, limit. smallest is 0 if there are no such keys.
+//
+// A request that uses majorities does without the even values. For example, two of the first three replicas always include one of
+// the first two, and a majority write with n=2 is on both of those. Keys with n=2 thus cost a bucket with n=3 nothing.
+func ChooseFactors(smallest, limit int, usesMajorities bool) (factors bucket.Factors) {
+	for n := smallest; n > 0 && n < limit; n++ {
+		if usesMajorities && n%2 == 0 {
+			factors |= bucket.FactorsOf(n + 1)
+		} else {
+			factors |= bucket.FactorsOf(n)
+		}
+	}
+	return factors
 }
 
 // Report names the buckets in which one node stores records with a smaller n.
 type Report struct {
 	Version uint64
-	Buckets []string // sorted
+	// Buckets is sorted, and has each name as many times as the smallest n of its records. Release 0.8 passes the repetitions on
+	// unchanged, so the format needs no new version. Its own reports have none, and so stand for every n.
+	Buckets []string
+}
+
+func (r Report) countName(name string) (count int) {
+	for i, _ := slices.BinarySearch(r.Buckets, name); i < len(r.Buckets) && r.Buckets[i] == name; i++ {
+		count++
+	}
+	return count
 }
 
 // Supersedes reports whether r replaces another report of the same node. The names break a tie, because a node that has
@@ -55,14 +78,16 @@ func (r Report) Supersedes(old Report) bool {
 // Table holds the latest report of each node that has made one. It must not be modified once it is shared.
 type Table map[kv.NodeID]Report
 
-// Has reports whether any node has reported the bucket.
-func (t Table) Has(name string) bool {
+// FindSmallestN returns the smallest n that any node has reported for the bucket, or 0 if none has reported it.
+func (t Table) FindSmallestN(name string) (smallest int) {
 	for _, r := range t {
-		if _, found := slices.BinarySearch(r.Buckets, name); found || (len(r.Buckets) > 0 && r.Buckets[0] == AllBuckets) {
-			return true
+		for _, n := range [...]int{r.countName(name), r.countName(AllBuckets)} {
+			if n > 0 {
+				smallest = min(cmp.Or(smallest, n), n)
+			}
 		}
 	}
-	return false
+	return smallest
 }
 
 // Merge returns the later report of each node. It is commutative, associative and idempotent.
@@ -77,11 +102,15 @@ func (t Table) Merge(other Table) Table {
 	return merged
 }
 
-// Without returns the table without the reports of the nodes that have left the cluster.
+// Without returns the table without the reports of the nodes that have left the cluster. It copies t only if there are any.
 func (t Table) Without(isGone func(kv.NodeID) bool) Table {
-	kept := maps.Clone(t)
-	maps.DeleteFunc(kept, func(id kv.NodeID, _ Report) bool { return isGone(id) })
-	return kept
+	for id := range t {
+		if isGone(id) {
+			t = maps.Clone(t)
+			delete(t, id)
+		}
+	}
+	return t
 }
 
 // Digest returns a hash of the table's contents, or 0 if it is empty.
@@ -110,7 +139,7 @@ func DecodeTable(b []byte) (Table, error) {
 	rd.Version(formatVersion)
 	for range rd.Count(10, maxReports) {
 		id, r := kv.NodeID(rd.Uint64()), Report{Version: rd.Uvarint()}
-		r.Buckets = wire.ReadList(rd, 1, MaxBuckets+1, func() string { return rd.String(kv.MaxBucketBytes) })
+		r.Buckets = wire.ReadList(rd, 1, maxNames, func() string { return rd.String(kv.MaxBucketBytes) })
 		rd.RejectIf(r.Version == 0 || !slices.IsSorted(r.Buckets))
 		t[id] = r
 	}

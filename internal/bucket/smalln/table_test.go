@@ -9,7 +9,7 @@ import (
 )
 
 func noteBucket(h *Holdings, name string) {
-	h.Note(kv.Slot{Key: kv.Key{Bucket: name, Name: "k"}}, time.UnixMilli(5))
+	h.Note(kv.Slot{Key: kv.Key{Bucket: name, Name: "k"}}, 2, time.UnixMilli(5))
 }
 
 func TestTooManyBucketsStandForAll(t *testing.T) {
@@ -20,14 +20,18 @@ func TestTooManyBucketsStandForAll(t *testing.T) {
 		}
 		noteBucket(&h, strconv.Itoa(i))
 	}
+	if _, ok := h.BeginWrite("other", 1, time.Time{}); ok {
+		t.Error("a write was added to a full report")
+	}
 	table, err := DecodeTable(Table{1: h.BuildReport()}.Append(nil))
-	if err != nil || !table.Has("other") {
+	if err != nil || table.FindSmallestN("other") == 0 {
 		t.Fatalf("the decoded table does not match every bucket: %v", err)
 	}
 	h.BeginCheck()
 	noteBucket(&h, "7")
 	h.DropUnconfirmed(time.Time{})
-	if table = table.Merge(Table{1: h.BuildReport()}); table.Has("other") || table.Has("8") || !table.Has("7") {
+	table = table.Merge(Table{1: h.BuildReport()})
+	if table.FindSmallestN("other") > 0 || table.FindSmallestN("8") > 0 || table.FindSmallestN("7") == 0 {
 		t.Errorf("after the check, the table is %v", table)
 	}
 }
@@ -39,10 +43,10 @@ func TestReportSupersedesAForgottenOne(t *testing.T) {
 		noteBucket(&h, "new")
 		table := Table{1: {Version: version, Buckets: []string{"old"}}}.Merge(Table{1: h.BuildReport()})
 		h.Adopt(table[1])
-		if table = table.Merge(Table{1: h.BuildReport()}); !table.Has("new") || !table.Has("old") {
+		if table = table.Merge(Table{1: h.BuildReport()}); table.FindSmallestN("new") == 0 || table.FindSmallestN("old") == 0 {
 			t.Errorf("the table is %v", table)
 		}
-		if table.Without(func(id kv.NodeID) bool { return id == 1 }).Has("new") {
+		if table.Without(func(id kv.NodeID) bool { return id == 1 }).FindSmallestN("new") > 0 {
 			t.Error("the report of a removed node still counts")
 		}
 	}

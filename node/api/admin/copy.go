@@ -113,10 +113,7 @@ func newPageListing(name, after string, sweep *coordinator.Sweep) coordinator.Li
 }
 
 func newSweep(quorumOnly bool) *coordinator.Sweep {
-	if quorumOnly {
-		return nil
-	}
-	return &coordinator.Sweep{Alternative: schema.QuorumOnlyAdvice}
+	return &coordinator.Sweep{QuorumOnly: quorumOnly, Alternative: schema.QuorumOnlyAdvice}
 }
 
 // checkTarget fails if a bucket has neither properties nor keys, not even deleted ones. Its name is then probably misspelled.

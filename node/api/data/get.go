@@ -9,7 +9,6 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -49,9 +48,6 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 		return err
 	}
 	if len(result.Values) == 0 {
-		if c.mayMissSmallerN(result) {
-			return errNotFoundWithAdvice
-		}
 		return c.notFoundError(result)
 	}
 	s.respondRead(x, &c, result, len(result.Values) > 1)
@@ -67,17 +63,6 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 // siblingsAdvice explains a multipart response to a person. A client that asks for JSON already expects siblings.
 const siblingsAdvice = "the key has several values (siblings): to replace them, PUT with this response's " + schema.HeaderContext +
 	" or with overwrite=true; for JSON, send Accept: application/json"
-
-var errNotFoundWithAdvice = &kv.Error{
-	Code: kv.CodeNotFound, Message: "the key has no value; if it was written with a smaller n, read it with that n or with r=all",
-}
-
-// mayMissSmallerN reports whether a read that found no value could have missed one that is stored on fewer replicas.
-// Only contacting the other replicas could tell whether it did, so this judges by the request and its result.
-func (c *call) mayMissSmallerN(result coordinator.GetResult) bool {
-	foundNothing := !result.Deleted && len(result.Token.Seen) == 0 && len(result.Token.Floor) == 0
-	return foundNothing && c.params.N != 1 && c.params.R != quorum.All && !c.params.exact
-}
 
 // respondRead responds to a read of a key that has values.
 func (s *Service) respondRead(x *httpd.Exchange, c *call, result coordinator.GetResult, asSiblings bool) {

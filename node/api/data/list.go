@@ -51,7 +51,7 @@ var listParameters = []parse.Param[coordinator.List]{
 	{Name: "any_n", Set: func(l *coordinator.List, v string) error {
 		anyN, err := parse.Bool(v)
 		if anyN {
-			l.Sweep = &coordinator.Sweep{Alternative: "leave such keys out with --r quorum (over HTTP, omit any_n)"}
+			l.Sweep = &coordinator.Sweep{Alternative: "list the other keys with starling export --quorum-only"}
 		}
 		return err
 	}},

@@ -139,7 +139,7 @@ paths:
         - {name: siblings, schema: *bool, description: Lists only keys with siblings.}
         - name: any_n
           schema: *bool
-          description: Also finds keys with a smaller `n` than the bucket's. Needs all replicas if the bucket is known to hold such keys.
+          description: Reads all replicas that respond, and names the other nodes in `unread`.
         - {name: start, schema: *string, description: "The lowest key to list, in either order."}
         - {name: end, schema: *string, description: "Lists only keys below this one, in either order."}
         - {name: order, schema: {type: string, enum: [asc, desc]}, description: The direction. The default is `asc`.}

@@ -46,6 +46,8 @@ type RepairState struct {
 	WithoutHomes map[string]string `json:"databases_without_homes,omitempty"`
 	// DefaultN is the node's default replication factor. It is absent on nodes of release 0.3.
 	DefaultN int `json:"default_n,omitempty"`
+	// SmallerN lists each n that some keys of the cluster may have although their bucket's n is larger. It is absent before release 0.9.
+	SmallerN []int `json:"smaller_n,omitempty"`
 	// Settings is absent before release 0.6.
 	Settings Settings `json:"settings,omitzero"`
 	// UnstableHomes lists the partitions that the node took over from another home (leader) at least four times in the last

@@ -28,9 +28,9 @@ type ImportResult struct {
 	Expired int `json:"expired"` // number of keys that were skipped because they have expired
 }
 
-// The routes on a whole bucket need all replicas if it holds keys with a smaller n, unless the parameter ParamQuorumOnly is
-// true. QuorumOnlyAdvice ends their error if a replica is unreachable.
+// The routes on a whole bucket need the replicas of its keys with a smaller n, unless the parameter ParamQuorumOnly is
+// true. QuorumOnlyAdvice ends their error if such a replica is unreachable.
 const (
 	ParamQuorumOnly  = "quorum_only"
-	QuorumOnlyAdvice = "leave such keys out with --quorum-only (" + ParamQuorumOnly + "=true)"
+	QuorumOnlyAdvice = "leave out the keys with a smaller n with --quorum-only (" + ParamQuorumOnly + "=true)"
 )

@@ -209,9 +209,7 @@ func (s *Service) exportKeys(
 		List:    coordinator.List{Bucket: bucket, After: string(p.after.Key), Detail: coordinator.DetailItems},
 		Resumes: len(p.after.Kinds) > 0, Memory: x, TakeRate: x.Visitor().TakeSpare,
 	}
-	if !p.quorumOnly {
-		request.List.Sweep = &coordinator.Sweep{Alternative: schema.QuorumOnlyAdvice}
-	}
+	request.List.Sweep = &coordinator.Sweep{QuorumOnly: p.quorumOnly, Alternative: schema.QuorumOnlyAdvice}
 	found, err := scan.Read(ctx, s.KV, request, func(ctx context.Context, k *scan.Key) (*keyExport, error) {
 		e := &keyExport{service: s, key: kv.Key{Bucket: bucket, Name: k.Name}, at: p.after, options: k.Options, memory: k, get: k.Get}
 		if k.Name != request.List.After {

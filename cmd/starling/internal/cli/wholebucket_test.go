@@ -18,14 +18,16 @@ func TestWholeBucketCommands(t *testing.T) {
 }
 
 func (c *backupCluster) testNodeDown() {
-	c.runLines("bucket set thin --policy=lww", "put thin/k v --n=1", "bucket set empty --policy=lww")
+	key, holder := c.findRemoteKey("thin")
+	c.runLines("bucket set thin --policy=lww", "put thin/"+key+" v --n=1", "bucket set empty --policy=lww")
 	exported := c.exportLines("carts")
-	c.check(c.nodes[2].Close())
+	c.check(c.nodes[holder].Close())
+	note := "note: could not read " + c.configs[holder].Name + ";"
 	for _, command := range []string{
 		"list carts", "list carts --values", "export carts", "bucket copy carts old", "delete old --prefix=k1 --yes",
 		"bucket delete old --with-keys --yes",
 	} {
-		if r := c.try(strings.Fields(command + " --attempts=1")...); r.code != 0 || strings.Count(r.err, "note: could not read n3;") != 1 {
+		if r := c.try(strings.Fields(command + " --attempts=1")...); r.code != 0 || strings.Count(r.err, note) != 1 {
 			c.t.Errorf("%s while a node is down: %+v", command, r)
 		}
 	}
@@ -34,13 +36,12 @@ func (c *backupCluster) testNodeDown() {
 	}
 	for _, step := range [][2]string{
 		{"export thin", "--quorum-only"},
-		{"list thin", "--r quorum"},
 		{"bucket copy thin carts", "--quorum-only"},
 		{"bucket copy old thin", "--quorum-only"},
 		{"bucket delete thin", "--keep-keys"},
 		{"delete thin --prefix=k --yes", "--quorum-only"},
 	} {
-		c.runLines("put old/k v")
+		c.runLines("put old/" + key + " v")
 		command, alternative := step[0], step[1]
 		if r := c.try(strings.Fields(command + " --attempts=1")...); r.code == 0 || !strings.Contains(r.err, alternative) {
 			c.t.Errorf("%s with a smaller n while a node is down: %+v", command, r)

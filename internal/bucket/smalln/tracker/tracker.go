@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/internal/base/broadcast"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/base/notify"
@@ -48,6 +49,7 @@ type Node interface {
 	SyncSmallN(ctx context.Context, to kv.NodeID, m tablesync.Message[smalln.Table]) (tablesync.Message[smalln.Table], error)
 	// AwaitCommits returns once the writes in this node's queue are durable.
 	AwaitCommits(ctx context.Context) error
+	Repair(ctx context.Context, sel antientropy.Selection, progress func(antientropy.Progress)) error
 }
 
 // Store holds this node's records.
@@ -67,9 +69,8 @@ type Tracker struct {
 	// isComplete is true once holdings covers the records from before this start. While the node runs, only RunChecks uses it.
 	isComplete bool
 
-	mu        sync.Mutex
-	holdings  smalln.Holdings
-	migrating string // the bucket whose records this node is migrating, if any
+	mu       sync.Mutex
+	holdings smalln.Holdings
 }
 
 type message = tablesync.Message[smalln.Table]
@@ -122,30 +123,44 @@ func (s *Tracker) NoteRecord(partition uint16, key kv.Key, n uint8) {
 		return
 	}
 	b, _ := s.cfg.Node.Buckets().Get(key.Bucket)
-	if int(n) >= b.NOrDefault(s.cfg.DefaultN) {
+	if !smalln.IsSmall(int(n), &b, s.cfg.DefaultN) {
 		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	isPassed := s.migrating == key.Bucket || slices.Contains(b.Migrated, s.cfg.Self)
-	if !smalln.IsSmall(int(n), &b, s.cfg.DefaultN, isPassed) {
-		return
-	}
-	if s.holdings.Note(kv.Slot{Partition: partition, Key: key}, s.cfg.Now()) {
+	if s.holdings.Note(kv.Slot{Partition: partition, Key: key}, int(n), s.cfg.Now()) {
 		notify.Set(s.changed)
 	}
 }
 
-// SetMigrating names the bucket whose records this node is migrating. An empty name means none.
-func (s *Tracker) SetMigrating(name string) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.migrating = name
+// FindSmallestN returns the smallest n that any node has reported for the bucket, or 0 if none has. It does not block.
+func (s *Tracker) FindSmallestN(name string) int {
+	table := s.table.Current()
+	if table.FindSmallestN(name) == 0 {
+		return 0
+	}
+	return table.Without(s.cfg.Node.IsGone).FindSmallestN(name) // the stored table is pruned only every few seconds
+}
+
+// CollectFactors returns each n that keys may have although their bucket's n is larger.
+func (s *Tracker) CollectFactors() (factors bucket.Factors) {
+	table := s.table.Current().Without(s.cfg.Node.IsGone)
+	for id, report := range table {
+		for _, name := range report.Buckets {
+			b, _ := s.cfg.Node.Buckets().Get(name)
+			limit := b.NOrDefault(s.cfg.DefaultN)
+			if name == smalln.AllBuckets {
+				limit = s.findLargestN()
+			}
+			factors |= smalln.ChooseFactors(smalln.Table{id: report}.FindSmallestN(name), limit, false)
+		}
+	}
+	return factors
 }
 
 // HasBucket reports whether any node is known to store records of the bucket with a smaller n.
 func (s *Tracker) HasBucket(name string) bool {
-	if s.table.Current().Without(s.cfg.Node.IsGone).Has(name) {
+	if s.FindSmallestN(name) > 0 {
 		return true
 	}
 	s.mu.Lock()
@@ -161,24 +176,39 @@ func (s *Tracker) buildOwnTable() smalln.Table {
 	return smalln.Table{s.cfg.Self: s.holdings.BuildReport()}
 }
 
-// NeedsAnnouncement reports whether the other nodes may not know yet that this node has such records in the bucket.
-func (s *Tracker) NeedsAnnouncement(name string) bool {
+// BeginWrite adds a write with a smaller n to this node's report, and returns for how long the report has covered it. If it
+// returns true, the caller must call [Tracker.EndWrite]. It does not block.
+func (s *Tracker) BeginWrite(name string, n int) (age time.Duration, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.holdings.NeedsAnnouncement(name)
+	now := s.cfg.Now()
+	addedAt, ok := s.holdings.BeginWrite(name, n, now)
+	if ok && !s.holdings.IsAnnounced(name) {
+		notify.Set(s.changed)
+	}
+	return now.Sub(addedAt), ok
 }
 
-// Announce sends this node's report to all live nodes on behalf of a write. It ignores failures, because the periodic sync
-// reaches the remaining nodes. It does not wait for the local disk, which has no deadline.
-func (s *Tracker) Announce(ctx context.Context, name string) {
-	own := s.buildOwnTable()
-	m := message{Digest: s.table.Current().Merge(own).Digest(), Table: own}
-	broadcast.CallOthers(ctx, s.cfg.Node, syncer.Timeout, func(ctx context.Context, id kv.NodeID) (message, error) {
-		return s.sendTable(ctx, id, m)
-	})
+// EndWrite lets the report drop the bucket again, once this node stores no record of it with a smaller n.
+func (s *Tracker) EndWrite(name string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.holdings.MarkAnnounced(name)
+	s.holdings.EndWrite(name)
+}
+
+// IsAnnounced reports whether all nodes have stored a report that covers the writes in progress to the bucket.
+func (s *Tracker) IsAnnounced(name string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.holdings.IsAnnounced(name)
+}
+
+// SyncWith exchanges the table with a node, even if this node's is empty. A starting node calls it, because it may be new, or
+// its disk may have lost reports.
+func (s *Tracker) SyncWith(ctx context.Context, with kv.NodeID) error {
+	pulling := s.NewSyncer()
+	pulling.Send = s.cfg.Node.SyncSmallN
+	return pulling.SyncWith(ctx, with)
 }
 
 // sendTable sends nothing while the table is empty, as it is in most clusters.
@@ -196,15 +226,15 @@ func (s *Tracker) NewSyncer() syncer.Syncer[smalln.Table] {
 	}
 }
 
-// RunReports stores each new report of this node and sends it to all live nodes, until ctx is done.
+// RunReports stores each new report of this node and sends it to all live nodes, until ctx is done. If some node has missed the
+// report, it tries again once all appear to be up, at the next write with a smaller n or the next check.
 func (s *Tracker) RunReports(ctx context.Context) {
-	for sent := uint64(0); deadline.Sleep(ctx, reportDelay) == nil; {
-		if own := s.buildOwnTable(); own[s.cfg.Self].Version != sent {
-			if err := s.table.Learn(own); err != nil {
-				s.cfg.Log.Debug("could not store the buckets with a smaller n; retrying", zap.Error(err))
-			} else {
-				sent = own[s.cfg.Self].Version
-				s.NewSyncer().SyncAll(ctx)
+	var sent, announced uint64
+	for deadline.Sleep(ctx, reportDelay) == nil {
+		own := s.buildOwnTable()
+		if version := own[s.cfg.Self].Version; version != sent || (version != announced && s.areAllAlive()) {
+			if sent = version; s.announceReport(ctx, own) {
+				announced = version
 			}
 		}
 		select {
@@ -212,6 +242,32 @@ func (s *Tracker) RunReports(ctx context.Context) {
 		case <-ctx.Done():
 		}
 	}
+}
+
+func (s *Tracker) areAllAlive() bool {
+	return !slices.ContainsFunc(s.cfg.Node.OtherNodes(), func(m ring.Member) bool { return !s.cfg.Node.Alive(m.ID) })
+}
+
+// announceReport stores this node's report, sends it to all live nodes, and reports whether every node has stored it.
+func (s *Tracker) announceReport(ctx context.Context, own smalln.Table) bool {
+	if err := s.table.Learn(own); err != nil { // after a crash, the next report would otherwise withdraw this one
+		s.cfg.Log.Debug("could not store the buckets with a smaller n; retrying", zap.Error(err))
+		return false
+	}
+	m := message{Digest: s.table.Durable().Digest(), Table: own}
+	replies := broadcast.CallOthers(ctx, s.cfg.Node, syncer.Timeout, func(ctx context.Context, id kv.NodeID) (message, error) {
+		return s.cfg.Node.SyncSmallN(ctx, id, m)
+	})
+	report, isStored := own[s.cfg.Self], true
+	for _, r := range replies { // a node ignores the report if it has a later one, which this node's disk has lost
+		isStored = r.Err == nil && s.table.Learn(r.Value.Table) == nil && !r.Value.Table[s.cfg.Self].Supersedes(report) && isStored
+	}
+	if isStored {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.holdings.MarkAnnounced(report.Version)
+	}
+	return isStored
 }
 
 // RunChecks finds the records from before this start, and then withdraws the buckets whose records are gone, until ctx is done.
@@ -234,29 +290,50 @@ func (s *Tracker) checkHoldings(ctx context.Context) error {
 			s.NoteRecord(slot.Partition, slot.Key, r.NMax)
 		}
 	}
-	if !s.isConfirmed() { // a record is noted before it is committed, so the search could miss it
+	if s.isComplete && !s.mayWithdraw() {
+		return nil
+	}
+	if len(s.listUnconfirmed()) > 0 { // a record is noted before it is committed, so the search could miss it
 		if err := s.cfg.Node.AwaitCommits(ctx); err != nil {
 			return err
 		}
-	} else if s.isComplete {
-		return nil
 	}
 	for _, p := range s.listCandidates() {
-		if err := s.searchPartition(ctx, p); err != nil || (s.isComplete && s.isConfirmed()) {
+		if err := s.searchPartition(ctx, p); err != nil || (s.isComplete && !s.mayWithdraw()) {
 			return err
 		}
 	}
-	s.isComplete = true
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.holdings.DropUnconfirmed(s.cfg.Now())
+	if s.isComplete = true; s.mayWithdraw() {
+		s.withdrawUnconfirmed(ctx)
+	}
 	return nil
 }
 
-func (s *Tracker) isConfirmed() bool {
+// mayWithdraw reports whether the report has unconfirmed buckets, and the nodes that their withdrawal needs appear to be up.
+func (s *Tracker) mayWithdraw() bool { return len(s.listUnconfirmed()) > 0 && s.areAllAlive() }
+
+// withdrawUnconfirmed removes the buckets without such records from the report. It first repairs them. Otherwise:
+//
+//  1. This node has the only copy of a value with n=1.
+//  2. A write with the bucket's n adds a sibling, which raises the record's n. The other replicas receive only that sibling.
+//  3. The report is withdrawn, and a read of the other replicas misses the first value.
+func (s *Tracker) withdrawUnconfirmed(ctx context.Context) {
+	for _, name := range s.listUnconfirmed() {
+		err := s.cfg.Node.Repair(ctx, antientropy.Selection{Bucket: name}, func(antientropy.Progress) {})
+		if err != nil && !errors.Is(err, antientropy.ErrNothingSelected) {
+			s.cfg.Log.Debug("could not repair a bucket that had keys with a smaller n; retrying", zap.String("bucket", name), zap.Error(err))
+			return
+		}
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.holdings.IsConfirmed()
+	s.holdings.DropUnconfirmed(s.cfg.Now())
+}
+
+func (s *Tracker) listUnconfirmed() []string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.holdings.ListUnconfirmed()
 }
 
 // listCandidates returns the partitions that may hold a record with a smaller n. It reads nothing from disk, because each n

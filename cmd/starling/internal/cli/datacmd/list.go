@@ -133,8 +133,8 @@ func formatValueColumns(values []client.Sibling) string {
 	return string(columns)
 }
 
-// forEachEntry calls fn with each selected key, up to --limit keys. Without --n and --r, it includes the keys that were
-// written with a smaller n, and records the unread nodes in covered.
+// forEachEntry calls fn with each selected key, up to --limit keys. Without --n and --r, it reads all replicas that
+// respond, and records the unread nodes in covered.
 func (c *ListCmd) forEachEntry(ctx context.Context, cl *client.Client, covered *client.Coverage, fn func(client.Entry)) error {
 	l := client.List{
 		Prefix: string(c.Prefix), After: string(c.After), Siblings: c.Siblings, N: c.N, R: c.R, Timeout: c.Timeout, Page: min(c.Limit, 1000),

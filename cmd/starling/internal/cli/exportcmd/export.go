@@ -58,7 +58,7 @@ func (c *ExportCmd) Run(ctx context.Context, env *base.Env) error {
 	if header.Properties, exists, err = nodes.inspectBucket(ctx, c.Bucket); err != nil {
 		return err
 	}
-	if !exists && !mustBeCreated(c.Bucket) { // a listing can miss the keys that were written with a smaller n
+	if !exists && !mustBeCreated(c.Bucket) { // on a node before release 0.9, a listing can miss keys with a smaller n
 		page, err := c.fetchPage(ctx, nodes, "")
 		if exists = len(page.Lines) > 0 || page.Next != ""; err != nil {
 			return base.StripErrorCode(err)
