@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"math"
+	"slices"
 	"strconv"
 )
 
@@ -236,5 +237,25 @@ func (p *Parser) readInlineCommand(b []byte) (bool, error) {
 		}
 		i += end
 	}
+	if isHTTP(b, p.Spans) {
+		return false, protocolError("this port speaks the Redis protocol, not HTTP: use the node's HTTP port")
+	}
 	return true, nil
+}
+
+// httpMethods lists the methods that begin an HTTP request.
+var httpMethods = []string{"CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PRI", "PUT", "TRACE"}
+
+// isHTTP reports whether the given words of b are the request line or the Host header of an HTTP request. Any web
+// page can make a browser send such a request to this machine, and the lines of its body must not run as commands.
+func isHTTP(b []byte, words []Span) bool {
+	if len(words) == 0 {
+		return false
+	}
+	getWord := func(i int) []byte { return b[words[i].From:words[i].To] }
+	name := getWord(0)
+	if bytes.EqualFold(name, []byte("POST")) || bytes.EqualFold(name[:min(len(name), len("Host:"))], []byte("Host:")) {
+		return true
+	}
+	return len(words) == 3 && bytes.HasPrefix(getWord(2), []byte("HTTP/")) && slices.Contains(httpMethods, string(name))
 }

@@ -205,3 +205,22 @@ func TestPipelinedLargeReplies(t *testing.T) {
 		}
 	}
 }
+
+// A web page can make a browser send a request with any body to the Redis port.
+func TestHTTPRequestRunsNoCommands(t *testing.T) {
+	starts := []string{"POST / HTTP/1.1", "GET /a HTTP/1.1", "PUT /a HTTP/1.0", "OPTIONS * HTTP/1.1", "LOCK / HTTP/1.1\r\nhost:a"}
+	for _, start := range starts {
+		c := connect(t)
+		if _, err := c.Write([]byte(start + "\r\nAccept: */*\r\n\r\nSET from-page 1\r\nQUIT\r\n")); err != nil {
+			t.Fatal(err)
+		}
+		for !strings.HasPrefix(c.read(), "the connection has ended") {
+			continue
+		}
+		connect(t).expect(t, "EXISTS from-page", "0")
+	}
+	c := connect(t)
+	if _, err := c.Write([]byte("SET /protocol HTTP/1.1\r\n")); err != nil || c.read() != "OK" {
+		t.Error("a command that resembles a request line is refused:", err)
+	}
+}
