@@ -305,7 +305,7 @@ func TestStandbyDisaster(t *testing.T) {
 	west.expectOutput("doctor", "n2: it cannot be promoted")
 	west.expectOutput("standby promote --yes --force", "n2: its settings would hide data of the primary: restart it with --redis-buckets=")
 	wiped.Stop()
-	wiped.Start(asStandby, "--redis-buckets=", "--redis-mode=")
+	wiped.Start(asStandby, "--redis-buckets=")
 	late.Kill()
 	expectRefusedStart(late, "has not been promoted")
 	east.runCommand("delete b/deleted")

@@ -259,7 +259,11 @@ func checkSampleData(t *testing.T, node *clustertest.Node, firstBucket string) {
 	for _, db := range []int{taggedDB, queueDB} {
 		r := dialRedis(t, node.Redis, db)
 		for _, c := range [][2]string{
-			{"MGET value counter expiring expired deleted", "[milk 5 tea <nil> <nil>]"},
+			{"GET value", "milk"},
+			{"GET counter", "5"},
+			{"GET expiring", "tea"},
+			{"MGET expired", "[<nil>]"},
+			{"MGET deleted", "[<nil>]"},
 			{"GET large", large},
 			{"EXPIRETIME expiring", "4102444800"},
 			{"HMGET hash name logins", "[Ann 3]"},

@@ -56,6 +56,9 @@ func recordRelease(t *testing.T, archive string) {
 		})
 	}
 	s.MustCLI(nodes[0].URL, "bucket", "set", ordersBucket, "--reap-after=2h", "--replicas-only", "--quota=1GB")
+	for _, name := range []string{taggedBucket, pendingBucket} { // a new database would be one key group
+		s.MustCLI(nodes[0].URL, "bucket", "set", name, "--policy=lww", "--home", "--reap-after=5m")
+	}
 	writeCompressedOrders(nodes, 0)
 	s.MustCLI(nodes[0].URL, "bucket", "set", "sessions", "--ttl="+longestTTL)
 	writeCrossedRetries(web, nodes)

@@ -84,6 +84,8 @@ type mixedClient struct {
 
 func (c *mixedClient) key(name string) string { return name + ":" + c.name }
 
+func (c *mixedClient) taggedKey(name string) string { return "{" + c.name + "}" + name }
+
 func startRedisLoad(t *testing.T, s *clustertest.Cluster) *redisLoad {
 	t.Helper()
 	l := &redisLoad{t: t, events: make(chan struct{}, 1), pace: rate.NewLimiter(6, founders)}
@@ -206,7 +208,7 @@ func (l *redisLoad) runRound(ctx context.Context, c *mixedClient, readers []*mix
 		if most := l.sent.Load(); err != nil || total < least || total > most {
 			return errors.Join(fmt.Errorf("GET total at %s: %d, want %d to %d", r.name, total, least, most), err)
 		}
-		if n, err := r.dbs[taggedDB].Get(ctx, c.name+"count").Int(); err != nil || n != c.rounds {
+		if n, err := r.dbs[taggedDB].Get(ctx, c.taggedKey("count")).Int(); err != nil || n != c.rounds {
 			return errors.Join(fmt.Errorf("the counter in database %d at %s: %d, want %d", taggedDB, r.name, n, c.rounds), err)
 		}
 	}
@@ -307,12 +309,12 @@ func (c *mixedClient) raceForLocks(ctx context.Context, nodes []*mixedClient) er
 	return nil
 }
 
-// sendBatch sends several commands and checks the replies. It alternates between a pipeline and a transaction
-// from round to round.
+// sendBatch sends several commands and checks the replies. In a database with key groups, it alternates between a pipeline
+// and a transaction from round to round.
 func (c *mixedClient) sendBatch(ctx context.Context, db int) error {
-	n, key := strconv.Itoa(c.rounds), func(name string) string { return c.name + name }
+	n, key := strconv.Itoa(c.rounds), c.taggedKey
 	p := c.dbs[db].Pipeline()
-	if c.rounds%2 == 0 {
+	if db == taggedDB && c.rounds%2 == 0 {
 		p = c.dbs[db].TxPipeline()
 	}
 	want := map[*redis.Cmd]string{
@@ -328,7 +330,9 @@ func (c *mixedClient) sendBatch(ctx context.Context, db int) error {
 		p.Do(ctx, "SETNX", key("lock"), n):                                        "1",
 		p.Do(ctx, "DEL", key("lock")):                                             "1",
 		p.Do(ctx, "EVAL", "return redis.call('INCR', KEYS[1])", 1, key("script")): n,
-		p.Do(ctx, "MGET", key("count"), key("value")):                             fmt.Sprint([]string{n, n}),
+	}
+	if db == taggedDB {
+		want[p.Do(ctx, "MGET", key("count"), key("value"))] = fmt.Sprint([]string{n, n})
 	}
 	if _, err := p.Exec(ctx); err != nil {
 		return err

@@ -26,7 +26,7 @@ import (
 )
 
 const (
-	watchedBucket = "redis-0~slot" // the bucket of Redis database 0, so that all watchers follow the same writes
+	watchedBucket = "redis-0~one" // the bucket of Redis database 0, so that all watchers follow the same writes
 	watchedKeys   = 10_000
 	// hotKeys is the number of keys that are rewritten constantly, so that an event delivered late would show up
 	// as a stale value.

@@ -115,7 +115,7 @@ func TestChangeAtTransactionLimit(t *testing.T) {
 	if _, err := n.BucketAdmin().Put(t.Context(), "homes", bucket.Change{Policy: bucket.LWW, Home: true}); err != nil {
 		t.Fatal(err)
 	}
-	port.R, port.W = coordinator.All, coordinator.One // too low for a database with homes
+	port.R, port.W, port.Buckets = coordinator.All, coordinator.One, []string{"plain"} // too low for a database with homes
 	withoutHomes := startRedisPortsWithTimeout(t, 30*time.Second, port, port, port)[0]
 	for _, keyBytes := range []int{5, kv.MaxKeyBytes} {
 		for _, kind := range []string{"set", "hash", "zset", "increments"} {

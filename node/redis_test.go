@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -16,7 +18,7 @@ import (
 	client "github.com/redis/go-redis/v9"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
 	redisport "github.com/starling-kv/starling/internal/redis"
 	"github.com/starling-kv/starling/kv"
 )
@@ -25,6 +27,21 @@ import (
 func startRedis(t *testing.T, k int) []*Node {
 	t.Helper()
 	return startModes(t, make([]redisport.Mode, k)...)
+}
+
+// startSlotDatabase is like startRedis, but database 0 has a bucket whose keys are spread over all nodes.
+func startSlotDatabase(t *testing.T, k int) []*Node {
+	t.Helper()
+	nodes := startRedis(t, k)
+	createSlotDatabase(t, nodes[0])
+	return nodes
+}
+
+func createSlotDatabase(t *testing.T, n *Node) {
+	t.Helper()
+	if _, err := n.BucketAdmin().Put(t.Context(), "redis-0~slot", bucket.Change{Policy: bucket.LWW, Home: true}); err != nil {
+		t.Fatal(err)
+	}
 }
 
 // runRedis sends one inline command to a node. It returns the first line of the reply, or the contents if the
@@ -60,10 +77,17 @@ func TestRedisMetrics(t *testing.T) {
 	runRedis(t, nodes[0], "SET k word")
 	runRedis(t, nodes[0], "GET k")
 	runRedis(t, nodes[0], "INCR k") // a client error, which must not count as a failure
-	for _, n := range nodes[1:] {
-		if err := n.Close(); err != nil {
-			t.Fatal(err)
-		}
+	waitFor(t, "the roster is complete", func() bool { return len(nodes[0].roster.Current().Ready) == 3 })
+	idle, err := net.DialTimeout("tcp", nodes[0].RedisAddress(), 10*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer idle.Close()
+	if err := errors.Join(nodes[1].Close(), nodes[2].Close(), idle.SetDeadline(time.Now().Add(time.Minute))); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := idle.Read(make([]byte, 1)); errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Fatal("a node without a majority keeps its connections")
 	}
 	reply := runRedis(t, nodes[0], "GET k")
 	code, _, _ := strings.Cut(strings.TrimPrefix(reply, "-"), " ")
@@ -228,7 +252,7 @@ func listHomedAt(t *testing.T, n *Node) string {
 // Blocked clients are served in order of arrival, whichever node they are connected to.
 func TestBlockedClientsAreServedInOrder(t *testing.T) {
 	t.Parallel()
-	nodes := startRedis(t, 3)
+	nodes := startSlotDatabase(t, 3)
 	runRedis(t, nodes[0], "RPUSH first x")
 	list := listHomedAt(t, nodes[1])
 	first, second, third := blockOnList(t, nodes[0], list), blockOnList(t, nodes[1], list), blockOnList(t, nodes[2], list)
@@ -243,7 +267,7 @@ func TestBlockedClientsAreServedInOrder(t *testing.T) {
 // A blocked client that has disconnected does not consume an element.
 func TestDisconnectedClientConsumesNothing(t *testing.T) {
 	t.Parallel()
-	nodes := startRedis(t, 3)
+	nodes := startSlotDatabase(t, 3)
 	runRedis(t, nodes[0], "RPUSH first x")
 	list := listHomedAt(t, nodes[1])
 	blockOnList(t, nodes[0], list).Close()
@@ -289,7 +313,7 @@ func popAvailable(t *testing.T, n *Node, list string) string {
 // takes over, and again when the first node returns.
 func TestBlockedClientsSurviveFailover(t *testing.T) {
 	t.Parallel()
-	nodes := startRedis(t, 3)
+	nodes := startSlotDatabase(t, 3)
 	runRedis(t, nodes[0], "RPUSH first x")
 	home := nodes[1]
 	list := listHomedAt(t, home)
@@ -331,7 +355,7 @@ func (unansweredCalls) Wake(kv.NodeID, uint64, func(error)) {}
 // that should wake blocked clients are lost.
 func TestBlockingPopWithoutCalls(t *testing.T) {
 	t.Parallel()
-	nodes := startRedis(t, 3)
+	nodes := startSlotDatabase(t, 3)
 	home := nodes[1]
 	home.waits.Connect(unansweredCalls{home.RedisHomes()})
 	runRedis(t, nodes[0], "RPUSH first x")
@@ -381,25 +405,17 @@ func TestRedisBlockedClientsMetric(t *testing.T) {
 	scrapeUntil(t, n, "starling_redis_blocked_clients 0\n")
 }
 
-// Neither a bucket with a name from an earlier release nor a change of settings takes a database away from the
-// bucket that holds its keys.
+// A bucket with a name from an earlier release cannot take a database away from the bucket that holds its keys.
 func TestRedisDatabaseKeepsItsBucket(t *testing.T) {
 	t.Parallel()
 	n := startRedis(t, 3)[0]
 	runRedis(t, n, "SET k v")
-	for _, name := range []string{"redis-0", "redis-0~tag"} {
+	for _, name := range []string{"redis-0", "redis-0~tag", "redis-0~slot"} {
 		res := doRequest(t, http.MethodPut, n.ClientURL()+"/buckets/"+name, nil, strings.NewReader(`{"policy": "lww", "home": true}`))
-		if res.status != http.StatusConflict || !strings.Contains(res.body, "redis-0~slot") {
+		if res.status != http.StatusConflict || !strings.Contains(res.body, "redis-0~one") {
 			t.Errorf("creating %s: %+v, want a refusal that names the database's bucket", name, res)
 		}
 	}
-	cfg := n.cfg
-	if err := n.Close(); err != nil {
-		t.Fatal(err)
-	}
-	cfg.Redis = redisport.Settings{Listen: "127.0.0.1:0", R: coordinator.All, W: coordinator.One} // too low for a new bucket with homes
-	n = startNode(t, cfg)
-	waitReady(t, n)
 	if got := runRedis(t, n, "GET k"); got != "v" {
 		t.Errorf("GET returned %q, and the buckets are %v", got, n.Buckets().Names())
 	}
@@ -421,12 +437,15 @@ func TestLongMemberWhileNodeIsDown(t *testing.T) {
 // A command that has changed some of its keys must not fail with an error which says that it had no effect.
 func TestPartlyAppliedCommand(t *testing.T) {
 	t.Parallel()
-	nodes := startRedis(t, 5)
+	nodes := startModes(t, slices.Repeat([]redisport.Mode{redisport.ClusterMode}, 5)...)
 	var pairs strings.Builder
-	for i := range 40 {
-		fmt.Fprintf(&pairs, " key%d value%d", i, i)
+	for i, found := 0, 0; found < 40; i++ { // keys of different groups, which share a slot by chance
+		if name := fmt.Sprint("key", i); redisport.ComputeSlot([]byte(name)) == 0 {
+			fmt.Fprintf(&pairs, " %s %[1]s", name)
+			found++
+		}
 	}
-	runRedis(t, nodes[0], "MSET%s", pairs.String())
+	awaitReply(t, nodes[0], "MSET"+pairs.String(), "OK")
 	if err := errors.Join(nodes[3].Close(), nodes[4].Close()); err != nil {
 		t.Fatal(err)
 	}
@@ -444,7 +463,7 @@ func TestRedisBucketRecordsItsN(t *testing.T) {
 	cfg.Redis = redisport.Settings{Listen: "127.0.0.1:0", N: 1}
 	n := startNode(t, cfg)
 	waitReady(t, n)
-	if got := runRedis(t, n, "SET k v"); got != "+OK" || bucketAt(n, "redis-0").N != 1 {
-		t.Errorf("SET returned %s, and the bucket is %+v", got, bucketAt(n, "redis-0"))
+	if got := runRedis(t, n, "SET k v"); got != "+OK" || bucketAt(n, "redis-0~one").N != 1 {
+		t.Errorf("SET returned %s, and the bucket is %+v", got, bucketAt(n, "redis-0~one"))
 	}
 }

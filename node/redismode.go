@@ -28,12 +28,12 @@ func (n *Node) describeRedisPort(id kv.NodeID) roster.Node {
 	return self
 }
 
-// checkRedisMode refuses a change of redis-mode that contradicts a stored database, which stops a rolling change at its first
+// checkRedisMode refuses a change to cluster mode that contradicts a stored database, which stops a rolling change at its first
 // node. A contradiction that arises later, as from a restore, fails only that database's commands, and never a restart.
 func (n *Node) checkRedisMode() error {
-	mode := string(n.cfg.Redis.Mode)
+	mode := n.cfg.Redis.Mode
 	stored, err := n.Store().GetMeta(core.MetadataRedisMode)
-	if err != nil || n.listeners.redis == nil || string(stored) == mode {
+	if err != nil || n.listeners.redis == nil || mode != redis.ClusterMode || redis.Mode(stored) == mode {
 		return err
 	}
 	if _, err := n.cfg.Redis.CheckDatabases(n.Buckets()); err != nil {
@@ -44,8 +44,9 @@ func (n *Node) checkRedisMode() error {
 
 // explainModeConflict returns how redis-mode contradicts another node or a database, or "" if it does not.
 func (n *Node) explainModeConflict() string {
-	if others := n.roster.Current().Mismatched; len(others) > 0 {
-		return n.cfg.Redis.Mode.DescribeMismatch(others[0])
+	others := n.roster.Current().Mismatched
+	if i := slices.IndexFunc(others, n.cfg.Redis.Mode.ConflictsWith); i >= 0 {
+		return n.cfg.Redis.Mode.DescribeMismatch(others[i])
 	}
 	if _, err := n.cfg.Redis.CheckDatabases(n.Buckets()); err != nil {
 		return err.Error()
@@ -53,9 +54,9 @@ func (n *Node) explainModeConflict() string {
 	return ""
 }
 
-// redisChecks returns the health check of redis-mode, if that is set. It only warns, because HTTP clients are not affected.
+// redisChecks returns the health check of redis-mode, if the node has a Redis port. It only warns, because HTTP clients are not affected.
 func (n *Node) redisChecks() []schema.Check {
-	if n.listeners.redis == nil || n.cfg.Redis.Mode == redis.NoMode {
+	if n.listeners.redis == nil {
 		return nil
 	}
 	conflict := n.explainModeConflict()

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -85,7 +87,7 @@ func awaitReply(t *testing.T, n *Node, commands, want string) {
 
 func TestStandaloneMode(t *testing.T) {
 	t.Parallel()
-	nodes := startModes(t, resp.StandaloneMode, resp.StandaloneMode, resp.StandaloneMode)
+	nodes := startRedis(t, 3)
 	for _, step := range [][2]string{
 		{"WATCH a; MULTI; SET a 1; RENAME a b; GET b; EXEC", "[OK OK 1]"},
 		{"MULTI; SET b 2; SELECT 1; SET b 2; EXEC", "cannot be atomic"},
@@ -114,6 +116,28 @@ func TestStandaloneMode(t *testing.T) {
 	awaitReply(t, nodes[0], "SUBSCRIBE news", "NOREPLICAS this node cannot reach a majority")
 }
 
+// With default settings, no reader sees a part of a transaction or of an MSET, whichever nodes the clients use.
+func TestTransactionIsAtomicByDefault(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 3)
+	awaitReply(t, nodes[0], "MSET a 0 b 0", "OK")
+	var done atomic.Bool
+	var writer sync.WaitGroup
+	defer writer.Wait()
+	defer done.Store(true)
+	writer.Go(func() {
+		for i := 0; !done.Load(); i++ {
+			sendCommands(t, nodes[0], fmt.Sprintf("MULTI; SET a t%d; SET b t%[1]d; EXEC; MSET a m%[1]d b m%[1]d", i))
+		}
+	})
+	for i := range 100 {
+		got := sendCommands(t, nodes[1], []string{"MULTI; GET a; GET b; EXEC", "MGET a b"}[i%2])
+		if a, b, _ := strings.Cut(strings.Trim(got, "[]"), " "); a != b {
+			t.Fatalf("a reader got %s, want two equal values", got)
+		}
+	}
+}
+
 func TestClusterMode(t *testing.T) {
 	t.Parallel()
 	nodes := startModes(t, resp.ClusterMode, resp.ClusterMode)
@@ -126,7 +150,10 @@ func TestClusterMode(t *testing.T) {
 		{"EVAL return 2 a b", "CROSSSLOT"},
 		{"RENAME a k68769", "CROSSSLOT"}, // these two keys share a slot by chance
 		{"MGET a k68769", "[1 <nil>]"},
-		{"CLIENT NO-CLUSTER ON; MGET a b", "[1 <nil>]"},
+		{"MULTI; MSET a 3 k68769 3; EXEC", "CROSSSLOT"},
+		{"CLIENT NO-CLUSTER ON; MGET a b", "CROSSSLOT"},
+		{"CLIENT NO-CLUSTER ON; MULTI; SET a 3; SET b 3; EXEC", "CROSSSLOT"},
+		{"GET a", "1"},
 		{"SELECT 1", "not allowed in cluster mode"},
 		{"INFO cluster", "cluster_enabled:1"},
 		{"CLUSTER INFO", "cluster_size:2"},
@@ -212,20 +239,19 @@ func TestListingAfterRollingRestart(t *testing.T) {
 
 func TestContradictingModes(t *testing.T) {
 	t.Parallel()
-	nodes := startModes(t, resp.StandaloneMode, resp.NoMode)
+	nodes := startModes(t, resp.StandaloneMode, resp.ClusterMode)
 	waitFor(t, "the health check warns", func() bool { return nodes[0].redisChecks()[0].Warning })
-	awaitReply(t, nodes[0], "SET a 1", "but n2 has no redis-mode")
-	awaitReply(t, nodes[1], "SET a 1", "OK")
-	awaitReply(t, nodes[0], "GET a", "the database is stored in redis-0~slot")
+	awaitReply(t, nodes[0], "SET a 1", "but n2 has redis-mode=cluster")
+	awaitReply(t, nodes[0], "SELECT 1; SET a 1", "OK")
 
-	cfg := testConfig(t, 1, 2, []string{nodes[0].gossip.Address()})
-	cfg.Dir, cfg.Redis = nodes[1].cfg.Dir, resp.Settings{Listen: "127.0.0.1:0", Mode: resp.StandaloneMode}
-	if err := nodes[1].Close(); err != nil {
+	cfg := testConfig(t, 0, 2, []string{nodes[1].gossip.Address()})
+	cfg.Dir, cfg.Redis = nodes[0].cfg.Dir, resp.Settings{Listen: "127.0.0.1:0", Mode: resp.ClusterMode}
+	if err := nodes[0].Close(); err != nil {
 		t.Fatal(err)
 	}
 	if n, err := Start(t.Context(), cfg, zap.NewNop()); err == nil {
 		t.Error("the node started with a mode that contradicts its data", n.Close())
-	} else if !strings.Contains(err.Error(), "the database is stored in redis-0~slot") {
+	} else if !strings.Contains(err.Error(), "clients cannot reach database 1") {
 		t.Error(err)
 	}
 }

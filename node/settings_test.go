@@ -44,8 +44,8 @@ func restartEdited(t *testing.T, nodes []*Node, i int, edit func(*Config)) {
 // While a database moves to another bucket node by node, only the majority serves it.
 func TestRollingChangeOfRedisBuckets(t *testing.T) {
 	t.Parallel()
-	nodes := startModes(t, redis.NoMode, redis.NoMode, redis.NoMode)
-	move := func(c *Config) { c.Redis.Buckets = []string{"app~one", "redis-1~slot"} }
+	nodes := startRedis(t, 3)
+	move := func(c *Config) { c.Redis.Buckets = []string{"app~one", "redis-1~one"} }
 	const refused = "LOADING Redis database 0 uses bucket"
 	awaitReply(t, nodes[0], "SET a old", "OK")
 	restartEdited(t, nodes, 0, move)
@@ -72,7 +72,7 @@ func TestRollingChangeOfRedisBuckets(t *testing.T) {
 
 func TestEditedDefaultNAndZone(t *testing.T) {
 	t.Parallel()
-	nodes := startModes(t, redis.NoMode, redis.NoMode, redis.NoMode)
+	nodes := startRedis(t, 3)
 	if _, err := nodes[0].PutBucket(t.Context(), "pinned", bucket.Change{Properties: bucket.Properties{N: 3}}); err != nil {
 		t.Fatal(err)
 	}
@@ -95,7 +95,7 @@ func TestEditedDefaultNAndZone(t *testing.T) {
 // Preflight refuses the settings that contradict the stored data, as Start does, and applies none.
 func TestPreflightChecksStoredData(t *testing.T) {
 	t.Parallel()
-	n := startModes(t, redis.NoMode)[0]
+	n := startRedis(t, 1)[0]
 	awaitReply(t, n, "SET a 1", "OK")
 	cfg := n.cfg
 	cfg.Redis = redis.Settings{Listen: "127.0.0.1:0"}
@@ -103,9 +103,9 @@ func TestPreflightChecksStoredData(t *testing.T) {
 		t.Fatal(err)
 	}
 	for want, edit := range map[string]func(*Config){
-		"cannot start: redis-mode=standalone needs": func(c *Config) { c.Redis.Mode = redis.StandaloneMode },
-		"cannot start: default-n cannot change":     func(c *Config) { c.Defaults.N = 5 },
-		"free on the disk":                          func(c *Config) { c.Closed = true },
+		"cannot start: redis-mode=cluster needs": func(c *Config) { c.Redis.Mode = redis.ClusterMode },
+		"cannot start: default-n cannot change":  func(c *Config) { c.Defaults.N = 5 },
+		"free on the disk":                       func(c *Config) { c.Closed = true },
 	} {
 		edited := cfg
 		edit(&edited)

@@ -181,7 +181,8 @@ func checkHomeTrace(t *testing.T, ordered []*Node) {
 func checkRedisWaits(t *testing.T, nodes []*Node) {
 	t.Helper()
 	c, ctx := connectRedis(t, nodes[1], "", 0), t.Context()
-	c.Set(ctx, "creates the bucket", "v", 0)
+	createSlotDatabase(t, nodes[1])
+	c.Set(ctx, "first", "v", 0)
 	key := listHomedAt(t, nodes[0])
 	for name, send := range map[string]func(redis.Pipeliner){
 		"mutation":  func(p redis.Pipeliner) { p.Set(ctx, key, "v", 0) },

@@ -4,7 +4,6 @@ import (
 	"context"
 
 	"github.com/starling-kv/starling/internal/diagnostics/background"
-	"github.com/starling-kv/starling/internal/redis"
 	"github.com/starling-kv/starling/node/certificate"
 )
 
@@ -43,7 +42,7 @@ func (n *Node) listWorkers(p phase) []background.Worker {
 			{Name: "departures", Run: n.disconnectDeparted},
 			{Name: "access_sync", Run: n.awaitAccessSync},
 			{Name: "token_uses", Run: n.trackTokenUses, Owner: &n.storeWriters},
-			{Name: "redis_roster", Run: n.trackRedisNodes, Skip: n.redis == nil || n.cfg.Redis.Mode == redis.NoMode},
+			{Name: "redis_roster", Run: n.trackRedisNodes, Skip: n.redis == nil},
 			{Name: "history", Run: n.recordHistory},
 			{Name: "bucket_totals", Run: n.sizes.totals.Run},
 			{Name: "quotas", Run: n.sizes.trackQuotas},

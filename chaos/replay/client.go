@@ -109,7 +109,7 @@ func (c *Client) sendPipeline(ctx context.Context, keys Keys, commands []command
 	o := &operation{commands: commands}
 	replies := c.exchange(ctx, keys, o, listArgs(commands)...)
 	o.replies = replies
-	return splitTransaction(o)
+	return splitPipeline(o)
 }
 
 func listArgs(commands []command) (args [][]string) {

@@ -88,7 +88,7 @@ func pick[T any](rng *rand.Rand, from []T) T { return from[rng.IntN(len(from))] 
 
 // pickKey prefers the first key, so that more commands conflict.
 func (g *generator) pickKey() string {
-	if g.keys.Scope != SeveralGroups && g.rng.IntN(2) == 0 {
+	if g.rng.IntN(2) == 0 {
 		return g.keys.Names[0]
 	}
 	return pick(g.rng, g.keys.Names)
@@ -96,12 +96,8 @@ func (g *generator) pickKey() string {
 
 // pickNested returns commands for a transaction or script.
 func (g *generator) pickNested() (commands []command) {
-	first := g.rng.IntN(len(g.keys.Names))
 	for count := 2 + g.rng.IntN(2); len(commands) < count; {
 		t, key := pick(g.rng, g.templates), g.pickKey()
-		if g.keys.Scope == SeveralGroups {
-			key = g.keys.Names[(first+len(commands))%len(g.keys.Names)]
-		}
 		// Without a reply, several commands that let the server choose would have too many possible effects.
 		chooses := t.name() == "SPOP" || (t.name() == "XADD" && g.serverIDs)
 		repeats := slices.ContainsFunc(commands, func(c command) bool { return c.name == t.name() })
@@ -147,7 +143,7 @@ func (g *generator) expandWord(c *command, word, key string) (args, model []stri
 	case "$key":
 		args = []string{key}
 	case "$other", "$any":
-		if g.keys.Scope != SeveralGroups && (word == "$other" || g.rng.IntN(2) == 0) {
+		if word == "$other" || g.rng.IntN(2) == 0 {
 			key = g.keys.Names[(slices.Index(g.keys.Names, key)+1)%len(g.keys.Names)]
 		}
 		args = []string{key}

@@ -46,7 +46,6 @@ type Scope int
 // The scopes of a history.
 const (
 	OneGroup      Scope = iota // all keys are in one group
-	SeveralGroups              // each key is in its own group
 	WholeDatabase              // like OneGroup, and no other history uses the database
 	WholeCluster               // like WholeDatabase, and no other history has any keys
 )

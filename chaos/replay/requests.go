@@ -27,7 +27,7 @@ func (h *History) Fill(ctx context.Context, c *Client) {
 			batches = append(batches, g.expandAll(fill+";"+expiry, false, key))
 		}
 	}
-	if len(batches) > 1 && h.Keys.Scope != SeveralGroups && g.rng.IntN(2) == 0 {
+	if len(batches) > 1 && g.rng.IntN(2) == 0 {
 		batches = [][]command{slices.Concat(batches...)}
 	}
 	h.mu.Unlock()
@@ -105,11 +105,9 @@ func (h *History) SendRandom(ctx context.Context, c *Client) {
 		return
 	}
 	single, nested := g.expand(t, key), g.pickNested()
-	gets := g.pickGets(h.Keys.Scope)
+	gets := g.pickGets()
 	h.mu.Unlock()
 	switch {
-	case h.Keys.Scope == SeveralGroups && dice < 70:
-		h.record(splitTransaction(c.sendTransaction(ctx, h.Keys, nested))...)
 	case dice < 10:
 		h.record(c.sendTransaction(ctx, h.Keys, nested))
 	case dice < 18 && !slices.ContainsFunc(nested, isForbiddenInScript):
@@ -127,9 +125,9 @@ func (h *History) SendRandom(ctx context.Context, c *Client) {
 	}
 }
 
-// pickGets sometimes returns GETs for a pipeline, which has a read path of its own. The keys must be strings in one group.
-func (g *generator) pickGets(scope Scope) (gets []command) {
-	if scope == SeveralGroups || g.family.audit != "GET $key" || g.rng.IntN(4) > 0 {
+// pickGets sometimes returns GETs for a pipeline, which has a read path of its own. The keys must be strings.
+func (g *generator) pickGets() (gets []command) {
+	if g.family.audit != "GET $key" || g.rng.IntN(4) > 0 {
 		return nil
 	}
 	for range 3 {
@@ -157,9 +155,9 @@ func isForbiddenInScript(c command) bool {
 	return isBlockingPop || c.name == "EVAL" || slices.Contains(c.args, "BLOCK")
 }
 
-// splitTransaction turns a transaction on several groups into one operation for each command. They must take effect in
+// splitPipeline turns a pipeline into one operation for each command. They must take effect in
 // order, except that a command with an unknown outcome may be late.
-func splitTransaction(whole *operation) (parts []*operation) {
+func splitPipeline(whole *operation) (parts []*operation) {
 	var previous *operation
 	for i := range whole.commands {
 		part := *whole

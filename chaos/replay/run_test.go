@@ -36,6 +36,7 @@ const (
 	requestsPerClient = 5
 	maxUnknown        = 3       // writes with unknown outcomes after which a history only reads, because each multiplies the search
 	siblingsBucket    = "plain" // has only the property home=true
+	slotBucket        = "redis-0~slot"
 	maxParked         = 1000
 )
 
@@ -128,10 +129,15 @@ func startRun(t *testing.T) *run {
 		_, err := r.cluster.CLI(r.nodes[0].URL, "bucket", "set", siblingsBucket, "--home")
 		return err == nil
 	})
+	clustertest.Await(t, "database 0 has the key groups of cluster mode", func() bool {
+		_, err := r.cluster.CLI(r.nodes[0].URL, "bucket", "set", slotBucket, "--home", "--policy=lww")
+		return err == nil
+	})
 	for _, n := range r.nodes {
-		clustertest.Await(t, "all nodes know the bucket", func() bool {
-			status, _ := clustertest.Send(http.MethodGet, n.Listen, "/buckets/"+siblingsBucket, "")
-			return status == http.StatusOK
+		clustertest.Await(t, "all nodes know the buckets", func() bool {
+			first, _ := clustertest.Send(http.MethodGet, n.Listen, "/buckets/"+siblingsBucket, "")
+			second, _ := clustertest.Send(http.MethodGet, n.Listen, "/buckets/"+slotBucket, "")
+			return first == http.StatusOK && second == http.StatusOK
 		})
 	}
 	for i := range r.idle {
@@ -164,7 +170,6 @@ func (r *run) pickKeys() Keys {
 		newKeys(0, OneGroup, name),
 		newKeys(0, OneGroup, name, tagged+"b"),
 		newKeys(0, OneGroup, tagged+"a", tagged+"b"),
-		newKeys(0, SeveralGroups, name+"a", name+"b"),
 		{Bucket: siblingsBucket, Siblings: true, Names: []string{name}},
 		newKeys(8, OneGroup, name),
 		newKeys(8, OneGroup, name+"a", name+"b"),

@@ -67,7 +67,7 @@ func TestCheck(t *testing.T) {
 		{"late expiry", "01 SET k v PX $short = +OK; 23 EXISTS k = :%s", "0", "1"},
 		{"early expiry", "01 SET k v EX $long = +OK; 23 EXISTS k = :%s", "1", "0"},
 		{"wrong TTL", "02 SET k v PX $short = +OK; 13 TTL k = :%s", "1", "60"},
-		{"order across groups", "05 INCR k = :1; 05%s INCR l = :1; 12 EXISTS l = :1; 34 EXISTS k = :0", "", "+"},
+		{"order in a pipeline", "05 INCR k = :1; 05%s INCR l = :1; 12 EXISTS l = :1; 34 EXISTS k = :0", "", "+"},
 		{"watch", "01 WATCH k = +OK; 23 INCR %s = :1; 45! SET k v = +OK", "l", "k"},
 	} {
 		for variant, want := range map[string]linear.Result{c.legal: linear.Legal, c.illegal: linear.Illegal} {

@@ -227,27 +227,6 @@ func TestReadOfSeveralPagesSeesOneVersion(t *testing.T) {
 	})
 }
 
-func TestTransactionAcrossGroupsRunsInOrder(t *testing.T) {
-	playStepScene(t, 4, func(s stepScene) {
-		increments := make([]string, 0, 8)
-		for i := range 8 {
-			increments = append(increments, fmt.Sprint("INCR k", i))
-		}
-		s.runBeside(func(i int) {
-			later, _ := strconv.Atoi(s.send(i%3, ungroupedDB, fmt.Sprint("GET k", 1+i%7))[0])
-			if earlier, _ := strconv.Atoi(s.send(i%3, ungroupedDB, "HGET first n")[0]); earlier < later {
-				s.t.Errorf("transaction %d is visible in a later key, and only %d in its first", later, earlier)
-			}
-		}, func() {
-			for range 5 {
-				// The first key's many commands need several requests, which the other keys could overtake.
-				first := append(slices.Repeat([]string{"HINCRBY first other 1"}, 100), "HINCRBY first n 1")
-				s.transact(0, ungroupedDB, append(first, increments...)...)
-			}
-		})
-	})
-}
-
 func TestPipelinedReadsOfGroupRunInOrder(t *testing.T) {
 	playStepScene(t, 2, func(s stepScene) {
 		s.runBeside(func(i int) { s.send(1, wholeDB, fmt.Sprintf("MSET a %05d b %05[1]d c %05[1]d", i)) }, func() {
@@ -318,7 +297,7 @@ func TestUpdateKeepsKeyExemptFromDefaultTTL(t *testing.T) {
 	})
 }
 
-// A transaction that is told "too large" runs its commands separately, or a second time if it was a retry.
+// A transaction must not be told "too large" because of another request in its batch.
 func TestRefusalReachesOnlyItsOwnRequest(t *testing.T) {
 	playStepScene(t, 2, func(s stepScene) {
 		s.setProperties(bucket.Properties{MaxValue: 100})

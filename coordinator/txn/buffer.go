@@ -169,7 +169,7 @@ var errOtherKey = badRequest("a script can access only the one key that it is gi
 	", or store related data as fields of one hash")
 
 // OneGroupAdvice is the remedy in errors for keys that cannot change together.
-const OneGroupAdvice = "make all keys one group with redis-mode=standalone (without a mode, use a database from 8 on: redis://HOST:PORT/8)"
+const OneGroupAdvice = "in standalone mode, move the database to a bucket that ends in ~one with starling bucket copy"
 
 var errNoList = badRequest("a script can access only the keys that it names, and cannot list keys")
 

@@ -28,7 +28,7 @@ const (
 
 var errTooLargeToClear = &kv.Error{
 	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-	Message: "the collection is too large to be removed atomically: remove its items in parts, or delete the whole key with a separate DEL",
+	Message: "the collection is too large to be removed atomically: remove its items in parts, or delete the whole key in a separate request",
 }
 
 // FitsAsTombstones reports whether one commit has room to remove that many items of a key one by one. nameBytes is the

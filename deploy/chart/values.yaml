@@ -8,8 +8,8 @@ replicas: 3
 # The name of a Secret that holds the cluster secret under the key "secret".
 secretName: starling
 
-# Additional settings for the nodes, as in node.toml: {redis: "0.0.0.0:6379", redis-mode: standalone}
-# In standalone mode, redis-sentinel: "0.0.0.0:26379" adds a Sentinel port to the nodes and the Service.
+# Additional settings for the nodes, as in node.toml: {redis: "0.0.0.0:6379"}
+# In standalone mode, the default, redis-sentinel: "0.0.0.0:26379" adds a Sentinel port to the nodes and the Service.
 # A standalone Redis database lives on only n nodes. With redis-mode: cluster, it is spread over all nodes.
 # Names in allowed-hosts are added to the certificates, along with the names of the Services.
 settings: {}

@@ -8,11 +8,8 @@ import (
 )
 
 // Each Redis database is a bucket. One command can change several keys atomically only if they are in the
-// same group. With the default bucket names:
-//
-//   - In databases 0 to 7, keys with the same {tag} form a group.
-//   - From database 8 on, all keys of a database form one group.
-//   - With redis-mode=standalone, every database is created as one group.
+// same group. With the default bucket names, all keys of a database form one group. In cluster mode, the keys with the same
+// {tag} do.
 //
 // Buckets from earlier releases keep their names, because renaming a bucket would move its keys to other
 // nodes.
@@ -20,8 +17,7 @@ import (
 const (
 	// redisNameFormat is the default name of a database's bucket, without its suffix.
 	redisNameFormat = "redis-%d"
-	// firstSingleGroupDB is the lowest database that needs no {tag}: from here on, one command can change any
-	// set of keys atomically.
+	// firstSingleGroupDB is the lowest database that no release has divided by {tag}.
 	firstSingleGroupDB = 8
 )
 
@@ -43,7 +39,7 @@ func (e Entry) IsReserved(name string) bool {
 
 // RedisBucket returns the bucket that a Redis database uses, given the buckets that exist.
 // Releases have used different suffixes, so it tries them from oldest to newest and returns the first name that
-// exists. If none exists, it returns the name to create without a redis-mode.
+// exists. If none exists, it returns the name to create in standalone mode.
 func RedisBucket(db int, exists func(name string) bool) string {
 	switch base := RedisBaseName(db); {
 	case exists(base):
@@ -52,10 +48,23 @@ func RedisBucket(db int, exists func(name string) bool) string {
 		return base + kv.GroupAll
 	case exists(base + kv.GroupTag):
 		return base + kv.GroupTag
-	case exists(base+kv.GroupAll) && !exists(base+kv.GroupSlot):
-		return base + kv.GroupAll
-	default:
+	case exists(base + kv.GroupSlot):
 		return base + kv.GroupSlot
+	default:
+		return base + kv.GroupAll
+	}
+}
+
+// NewRedisBucket returns the bucket that a node with the given redis-mode creates for a database, or "" if the node has no such
+// database. The mode is empty only on a node of release 0.8.
+func NewRedisBucket(db int, mode string) string {
+	switch {
+	case mode == "cluster" && db > 0:
+		return ""
+	case mode == "standalone" || db >= firstSingleGroupDB:
+		return RedisBaseName(db) + kv.GroupAll
+	default:
+		return RedisBaseName(db) + kv.GroupSlot
 	}
 }
 

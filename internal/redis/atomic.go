@@ -1,9 +1,9 @@
 package redis
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -47,14 +47,16 @@ func (c *call) runOnKeys(cmd *command.Spec, names [][]byte) error {
 	}
 	homeKey, err := c.client.commonHomeKey(names)
 	switch {
-	case err != nil && cmd.Flags&command.RunsAtHome != 0:
+	case err != nil && c.client.isClusterClient() && slices.Contains(splitBySlot, cmd.Name) && !c.queued:
+		return c.runHere(cmd, separateRequests) // checkSameSlot has found that the keys share a slot
+	case err != nil:
 		return err
-	case err == nil && cmd.Flags&(command.Writes|command.RunsAtHome) != 0:
+	case cmd.Flags&(command.Writes|command.RunsAtHome) != 0:
 		return c.ForwardToHome(homeKey)
-	case err == nil && c.HasHomes():
+	case c.HasHomes():
 		return c.readGroup(cmd, homeKey, len(names))
 	}
-	return c.runHere(cmd, separateRequests)
+	return c.runHere(cmd, separateRequests) // the command names one key several times
 }
 
 // runOnGroup runs a command that may use any key in the group of the keys that it names.
@@ -91,11 +93,7 @@ func (c *call) runOnKey(cmd *command.Spec, name []byte) error {
 	if command.TotalLength(c.Args[2:]) > coordinator.MaxStepBytes {
 		return errCommandTooLarge
 	}
-	err := c.ForwardToHome(key)
-	if command.IsTooLarge(err) && datatypes.IsRangeRemoval(cmd) {
-		return c.explainPartialFailure(c.removeRangeInSteps(key))
-	}
-	return err
+	return c.ForwardToHome(key)
 }
 
 // runHere runs a command's handler on this node. If it returns [command.ErrNeedsHome], the handler has left no trace.
@@ -130,36 +128,13 @@ func (c *call) discardReply(start int) {
 	}
 }
 
-// explainPartialFailure keeps a command of several steps, like an MSET of several key groups, from claiming that it
+// explainPartialFailure keeps a command of several steps, like FLUSHALL, from claiming that it
 // had no effect once a step has been applied.
 func (c *call) explainPartialFailure(err error) error {
 	if c.progressed && proto.MeansNotApplied(err) {
 		return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "only a part of the command failed: " + err.Error()}
 	}
 	return err
-}
-
-// removeRangeInSteps removes a range of a sorted set if neither the range nor the rest fits into one step.
-func (c *call) removeRangeInSteps(key kv.Key) error {
-	c.access = separateRequests
-	commands, err := datatypes.SplitRangeRemoval(&c.Call)
-	if err != nil {
-		return err
-	}
-	var total int64
-	for _, args := range commands {
-		reply, err := c.runPart(key, args...)
-		if err != nil {
-			return err
-		}
-		removed, err := proto.ParseInteger(bytes.TrimSpace(reply[1:]))
-		if err != nil {
-			return err
-		}
-		total += removed
-	}
-	c.WriteInt(total)
-	return nil
 }
 
 const (
@@ -170,7 +145,12 @@ const (
 	maxLockedKeys = 100_000
 )
 
-const errKeepsChanging = proto.Error("TRYAGAIN the data changed while it was read, and its home has a full disk: try again")
+const (
+	errKeepsChanging    = proto.Error("TRYAGAIN the data changed while it was read, and its home has a full disk: try again")
+	errLargeReadChanged = proto.Error("TRYAGAIN the keys changed while they were read: try again, or name at most 100,000 keys and 16 MiB")
+	errListingTooLarge  = proto.Error("ERR the command cannot visit more than 100,000 keys atomically: use SCAN, or begin the pattern of " +
+		"KEYS with a longer prefix")
+)
 
 // readBusyKey runs a read of a key that is watched, or has changed while the command read it on this node.
 func (c *call) readBusyKey(cmd *command.Spec, key kv.Key) error {
@@ -186,16 +166,17 @@ func (c *call) readBusyKey(cmd *command.Spec, key kv.Key) error {
 
 // readGroup runs a read of several keys of one group.
 func (c *call) readGroup(cmd *command.Spec, homeKey kv.Key, keys int) error {
-	if keys > maxLockedKeys || command.TotalLength(c.Args) > coordinator.MaxStepBytes {
-		return c.runHere(cmd, separateRequests)
+	mayLock := keys <= maxLockedKeys && command.TotalLength(c.Args) <= coordinator.MaxStepBytes
+	if mayLock && keys <= maxAtomicRead {
+		return c.readBusyKey(cmd, homeKey)
 	}
-	if keys > maxAtomicRead {
-		if err := c.readTwice(cmd); !errors.Is(err, command.ErrNeedsHome) {
-			return err
-		}
-		return c.readAtHome(homeKey, true)
+	if err := c.readTwice(cmd); !errors.Is(err, command.ErrNeedsHome) {
+		return err
 	}
-	return c.readBusyKey(cmd, homeKey)
+	if !mayLock {
+		return errLargeReadChanged
+	}
+	return c.readAtHome(homeKey, true)
 }
 
 // readTwice runs a read two times on this node. If no key differs between the runs, all keys had these versions at the
@@ -237,6 +218,9 @@ func (c *call) readAtHome(homeKey kv.Key, isSlow bool) error {
 // runOnDatabase runs a command that visits all keys. An ordinary listing could show a concurrently renamed key twice
 // or not at all, so the command runs at the home if the database is one key group.
 func (c *call) runOnDatabase(cmd *command.Spec) error {
+	if c.queued && !c.server.isOneGroup(c.client.bucket) {
+		return errNotAtomic
+	}
 	if cmd.Flags&command.Writes != 0 {
 		return c.runHere(cmd, separateRequests) // see emptyBucket
 	}
@@ -259,7 +243,10 @@ func (c *call) runOnDatabase(cmd *command.Spec) error {
 	if err != nil {
 		return err
 	}
-	if isGroup && keys <= limit {
+	if keys > limit {
+		return errListingTooLarge
+	}
+	if isGroup {
 		if err := c.readAtHome(groupKey(c.client.bucket), keys > maxAtomicRead); !coordinator.IsDiskFull(err) {
 			return err
 		}
@@ -270,7 +257,7 @@ func (c *call) runOnDatabase(cmd *command.Spec) error {
 // measureGroup reports whether a bucket is linearizable and one key group. If so, it counts the keys that a listing
 // by the pattern visits, but stops once they exceed the limit. A limit of 0 skips the count.
 func (c *call) measureGroup(bucket string, pattern []byte, limit int) (keys int, isGroup bool, err error) {
-	if e, _ := c.server.Properties.Table().Get(bucket); !e.HasHomes || !kv.IsOneGroup(bucket) {
+	if !c.server.isOneGroup(bucket) {
 		return 0, false, nil
 	}
 	l := coordinator.List{Bucket: bucket, Prefix: proto.LiteralPrefix(pattern), Limit: coordinator.MaxList}
@@ -284,39 +271,49 @@ func (c *call) measureGroup(bucket string, pattern []byte, limit int) (keys int,
 	return keys, true, nil
 }
 
+// isOneGroup reports whether all keys of a bucket can change together atomically.
+func (s *Server) isOneGroup(bucket string) bool {
+	e, _ := s.Properties.Table().Get(bucket)
+	return e.HasHomes && kv.IsOneGroup(bucket)
+}
+
 // groupKey returns the key by which commands on a whole bucket are routed, if the bucket is one key group.
 func groupKey(bucket string) kv.Key { return kv.Key{Bucket: bucket}.Log() }
 
-// emptyBucket deletes all keys of a bucket, atomically if they are one key group and fit. Otherwise it deletes them
-// one by one. In a key group, a last step then deletes the keys that were renamed in the meantime.
+// emptyBucket deletes all keys of a bucket, atomically if they are one key group. A full disk may have no room for that step,
+// but must be able to free space. The keys are then deleted one by one, and a last step deletes those that were renamed meanwhile.
 func (c *call) emptyBucket(bucket string) error {
-	keys, isGroup, err := c.measureGroup(bucket, nil, maxLockedKeys)
-	if err != nil {
+	if !c.server.isOneGroup(bucket) {
+		return datatypes.DeleteAllKeys(&c.Call, bucket)
+	}
+	if isFull, err := c.flushAtHome(bucket); !isFull {
 		return err
 	}
-	if isGroup && keys <= maxLockedKeys {
-		if refused, err := c.flushAtHome(bucket); !refused {
-			return err
-		}
-	}
-	if err := datatypes.DeleteAllKeys(&c.Call, bucket); err != nil || !isGroup {
+	if err := datatypes.DeleteAllKeys(&c.Call, bucket); err != nil {
 		return err
 	}
-	if refused, err := c.flushAtHome(bucket); !refused {
+	if isFull, err := c.flushAtHome(bucket); !isFull {
 		return err
 	}
 	return nil
 }
 
-// flushAtHome deletes all keys of a bucket atomically. If refused is true, nothing was deleted, because the change is
-// too large or the disk is full.
-func (c *call) flushAtHome(bucket string) (refused bool, err error) {
+// flushAtHome deletes all keys of a bucket atomically. If isFull is true, nothing was deleted, because a disk is full.
+func (c *call) flushAtHome(bucket string) (isFull bool, err error) {
 	reply, err := c.RunAtHome(groupKey(bucket), []byte("flushdb"))
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown {
-		// The flush may still run later. Do not report a refusal, or the caller would delete the keys itself
+		// The flush may still run later. Do not report a full disk, or the caller would delete the keys itself
 		// and report success, and the late flush would delete newer keys.
 		return false, err
 	}
+	if (err == nil && proto.IsError(reply)) || command.IsTooLarge(err) {
+		return false, newFlushTooLargeError(bucket)
+	}
 	c.progressed = c.progressed || err == nil
-	return (err == nil && proto.IsError(reply)) || command.IsTooLarge(err) || proto.HasCode(err, kv.CodeDiskFull), err
+	return proto.HasCode(err, kv.CodeDiskFull), err
+}
+
+func newFlushTooLargeError(bucket string) error {
+	return proto.Errorf("the database is too large to be emptied atomically (over 100,000 keys or 16 MiB of names): "+
+		"delete its keys with SCAN and UNLINK, or run starling bucket delete %s --with-keys", bucket)
 }

@@ -261,8 +261,7 @@ func (c *client) isConnected() bool {
 	return err == nil && !closed
 }
 
-// keyCommand is a blocking command reduced to one of its keys. Each key is tried separately, because
-// different nodes may serve the keys.
+// keyCommand is a blocking command reduced to one of its keys. Each key has its own queue of waiting clients.
 type keyCommand struct {
 	key     kv.Key
 	homeKey kv.Key // determines the replica (home) at which the command runs
@@ -272,8 +271,7 @@ type keyCommand struct {
 // splitByKey splits a blocking command into one command per key. A repeated key counts once, except in stream
 // reads, where each occurrence has its own ID.
 func (c *call) splitByKey(cmd *command.Spec) (all []keyCommand, err error) {
-	if cmd.Blocking.Moves {
-		homeKey, err := c.client.commonHomeKey(c.keyNames(cmd))
+	if homeKey, err := c.client.commonHomeKey(c.keyNames(cmd)); err != nil || cmd.Blocking.Moves {
 		return []keyCommand{{c.Key(1), homeKey, c.Args}}, err
 	}
 	at := cmd.Keys.Positions(c.Args)
@@ -324,53 +322,11 @@ func (c *call) runWithoutBlocking(cmd *command.Spec) error {
 	if err := c.validateArgs(cmd); err != nil {
 		return err
 	}
-	if homeKey, err := c.client.commonHomeKey(c.keyNames(cmd)); err == nil {
-		return c.ForwardToHome(homeKey)
-	}
-	all, err := c.splitByKey(cmd)
+	homeKey, err := c.client.commonHomeKey(c.keyNames(cmd))
 	if err != nil {
 		return err
 	}
-	if refused, err := c.checkConsumerGroups(all); refused || err != nil {
-		return err
-	}
-	var got partialReplies
-	for _, p := range all {
-		reply, err := c.RunAtHome(p.homeKey, p.args...)
-		if err != nil && len(got) == 0 {
-			return err
-		}
-		if err != nil || got.addReply(reply, cmd.Blocking.Kind) {
-			break
-		}
-	}
-	if len(got) == 0 {
-		c.WriteNullArray()
-	}
-	c.writeCombined(got)
-	return nil
-}
-
-// checkConsumerGroups does a dry run of an XREADGROUP whose streams must be read one at a time. It runs the
-// command on each stream with an entry ID for which nothing is delivered. An error, such as a missing
-// consumer group, thus surfaces before any entries are consumed.
-func (c *call) checkConsumerGroups(all []keyCommand) (refused bool, err error) {
-	if len(all) < 2 || !c.IsOption(0, "XREADGROUP") {
-		return false, nil
-	}
-	for _, p := range all {
-		args := slices.Clone(p.args)
-		args[len(args)-1] = queues.ProbeID(args[len(args)-1])
-		reply, err := c.RunAtHome(p.homeKey, args...)
-		if err != nil {
-			return false, err
-		}
-		if proto.IsError(reply) {
-			c.Buf = append(c.Buf, reply...)
-			return true, nil
-		}
-	}
-	return false, nil
+	return c.ForwardToHome(homeKey)
 }
 
 // partialReplies holds the replies for those keys of a blocking command that had data.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -22,14 +23,10 @@ func (s Settings) bucketOf(t bucket.Table, db int) string {
 	if !s.grouped {
 		return s.Buckets[db]
 	}
-	name := bucket.RedisBucket(db, t.Has)
-	if !t.Has(name) && s.Mode != NoMode {
-		return s.Buckets[db] + s.Mode.bucketSuffix()
+	if name := bucket.RedisBucket(db, t.Has); t.Has(name) {
+		return name
 	}
-	if !t.Has(name) && s.obstacleToHomes(name, bucket.Properties{}) != "" {
-		return s.Buckets[db] // a bucket with key groups would have to be linearizable
-	}
-	return name
+	return s.Buckets[db] + s.Mode.bucketSuffix()
 }
 
 // DatabaseBuckets returns the name of each database's bucket, including those that do not exist yet.
@@ -82,15 +79,11 @@ func (c *client) ensureDatabase(ctx context.Context) error {
 	if err := s.checkMayCreate(ctx, c.db); err != nil {
 		return err
 	}
-	err := s.ensureBucket(ctx, c.bucket)
-	if proto.HasCode(err, kv.CodeBadRequest) && kv.Grouped(c.bucket) && s.grouped && s.Mode == NoMode {
-		err = s.ensureBucket(ctx, s.Buckets[c.db]) // the default w is too low for atomic multi-key changes, so use a plain bucket
-	}
-	if err != nil {
+	if err := s.ensureBucket(ctx, c.bucket); err != nil {
 		return err
 	}
 	c.refreshBucket() // another node may have given the database a different bucket
-	_, err = s.checkBucket(c.bucket)
+	_, err := s.checkBucket(c.bucket)
 	return err
 }
 
@@ -117,6 +110,9 @@ func (s *Server) ensureBucket(ctx context.Context, name string) error {
 	if s.N != s.defaults.N {
 		made.N = s.N // exports, copies and changes of n must know where the keys are
 	}
+	if kv.Grouped(name) && s.defaults.CheckHome(made.Properties) != nil { // default-w is too low for homes
+		made.W = cmp.Or(s.writeQuorumWithHomes(&bucket.Entry{Properties: made.Properties}), coordinator.Quorum).String()
+	}
 	err := s.createBucket(ctx, name, made)
 	// A bad request here means that the default w is too low for a linearizable bucket. Create an ordinary
 	// one.
@@ -138,7 +134,7 @@ func (s Settings) suggestCommand(name string, p bucket.Properties) string {
 	switch allowsHomes := s.defaults.CheckHome(p) == nil; {
 	case allowsHomes && s.prefersHomes(name, p):
 		text += " --home"
-	case s.Mode != NoMode:
+	case kv.Grouped(name):
 		text += " --home --w quorum"
 	}
 	return text + " (changing the policy discards siblings)"
@@ -244,6 +240,9 @@ func handleFlushDB(c *command.Call) error {
 }
 
 func handleFlushAll(c *call) error {
+	if c.queued {
+		return errNotAtomic
+	}
 	table := c.server.Properties.Table()
 	names := c.server.DatabaseBuckets(table)
 	for db, name := range names {
@@ -271,11 +270,18 @@ func (c *call) flushBuckets(buckets ...string) error {
 			return err
 		}
 	}
-	for _, name := range buckets {
+	buckets = slices.DeleteFunc(buckets, func(name string) bool { // no Redis command has written to these buckets
 		e, exists := c.server.Properties.Table().Get(name)
-		if !exists || e.Policy() != bucket.LWW {
-			continue // skip a bucket that is missing or not last-write-wins: no Redis command has written to it
+		return !exists || e.Policy() != bucket.LWW
+	})
+	for _, name := range buckets { // likewise, check all sizes first
+		if keys, _, err := c.measureGroup(name, nil, maxLockedKeys); err != nil {
+			return err
+		} else if keys > maxLockedKeys {
+			return newFlushTooLargeError(name)
 		}
+	}
+	for _, name := range buckets {
 		if err := c.emptyBucket(name); err != nil {
 			return err
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -47,7 +48,7 @@ func TestDatabaseOptions(t *testing.T) {
 		"homes with w above a quorum": {Settings{W: all}, bucket.Change{Home: true}, coordinator.Options{W: all}},
 		"homes with w below a quorum": {Settings{R: all, W: one}, bucket.Change{Home: true}, coordinator.Options{R: all, W: coordinator.Quorum}},
 	} {
-		c.settings.Listen = "127.0.0.1:0"
+		c.settings.Listen, c.settings.Buckets = "127.0.0.1:0", []string{"redis-0"}
 		settings, err := c.settings.WithDefaults(coordinator.Defaults{N: 3})
 		if err != nil {
 			t.Fatal(name, err)
@@ -75,7 +76,7 @@ func TestBucketsWithoutHomes(t *testing.T) {
 		"bucket overrides w=1": {oneWrites, bucket.Change{Properties: bucket.Properties{W: "2"}}, map[string]string{"redis-0": ""}},
 		"port has its own n":   {Settings{N: 5}, bucket.Change{}, map[string]string{"redis-0": needsN}},
 	} {
-		c.settings.Listen = "127.0.0.1:0"
+		c.settings.Listen, c.settings.Buckets = "127.0.0.1:0", []string{"redis-0"}
 		settings, err := c.settings.WithDefaults(coordinator.Defaults{N: 3})
 		if err != nil {
 			t.Fatal(name, err)
@@ -98,18 +99,19 @@ func (g *memoryBuckets) Put(_ context.Context, name string, c bucket.Change) (_ 
 	return nil, err
 }
 
-func TestReapAfterOfNewDatabases(t *testing.T) {
-	settings, err := Settings{Listen: "127.0.0.1:0", ReapAfter: time.Minute}.WithDefaults(coordinator.Defaults{N: 3})
-	if err != nil {
-		t.Fatal(err)
-	}
-	buckets := new(memoryBuckets)
-	for _, db := range []int{0, 8} {
-		c := &client{server: New(Options{Settings: settings, Properties: buckets})}
-		c.db = db
-		err := c.ensureDatabase(t.Context())
-		if e, _ := buckets.table.Get(c.bucket); err != nil || !e.HasHomes || e.ReapAfter != time.Minute {
-			t.Errorf("database %d: %+v, %v", db, e, err)
-		}
+// A new database is linearizable even if the cluster's default w is too low for that.
+func TestPropertiesOfNewDatabases(t *testing.T) {
+	for w, defaults := range map[string]coordinator.Defaults{"": {N: 3}, "quorum": {N: 3, R: coordinator.All, W: coordinator.One}} {
+		synctest.Test(t, func(t *testing.T) {
+			settings, err := Settings{Listen: "127.0.0.1:0", ReapAfter: time.Minute}.WithDefaults(defaults)
+			if err != nil {
+				t.Fatal(err)
+			}
+			buckets := new(memoryBuckets)
+			err = (&client{server: New(Options{Settings: settings, Properties: buckets})}).ensureDatabase(t.Context())
+			if e, _ := buckets.table.Get("redis-0~one"); err != nil || !e.HasHomes || e.ReapAfter != time.Minute || e.W != w {
+				t.Errorf("%+v, %v, want homes and w=%q", e, err, w)
+			}
+		})
 	}
 }

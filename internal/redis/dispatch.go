@@ -59,9 +59,6 @@ func (c *call) runOrQueue() error {
 	inTransaction := c.client.transaction != nil
 	switch {
 	case err != nil && inTransaction:
-		if c.IsUnsupported() { // do not abort the transaction: only this command fails, at EXEC
-			return c.queueCommand()
-		}
 		c.client.transaction.aborted = true
 		return err
 	case err != nil:
@@ -167,8 +164,9 @@ func (c *call) withAdmission(do func() error) error {
 	return do()
 }
 
-const errCrossGroup = proto.Error("ERR these keys are not in one group, so they cannot change atomically: " + txn.OneGroupAdvice +
-	", or put the same {tag} in all key names")
+// errCrossGroup is the error for keys of several groups, unless the client is a cluster client.
+const errCrossGroup = proto.Error("CROSSSLOT these keys are not in one group, so they cannot be used together atomically: " +
+	txn.OneGroupAdvice + ", or put the same {tag} in all key names")
 
 // commonHomeKey returns the key by which a command is routed to the one replica (home) that can change all
 // named keys atomically. For a single name, it returns that name's key. For several names, it returns the key

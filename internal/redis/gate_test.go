@@ -70,7 +70,7 @@ func TestNewCommandsLookUnknownDuringUpgrade(t *testing.T) {
 		}
 		return strings.ToLower(fmt.Sprint(conn.Do(t.Context(), args...).Result()))
 	}
-	count := len(newCommandTable(NoMode).FullNames())
+	count := len(command.NewTable(commandFamilies()).FullNames())
 	for _, f := range commandFamilies() {
 		for _, cmd := range f.Commands {
 			count -= len(cmd.Subcommands)

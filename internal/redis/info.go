@@ -2,7 +2,6 @@ package redis
 
 import (
 	"bytes"
-	"cmp"
 	"fmt"
 	"os"
 	"runtime"
@@ -224,7 +223,7 @@ func (c *call) infoServer() string {
 		"starling_node:%s\nstarling_redis_mode:%s\nprocess_id:%d\n"+
 		"uptime_in_seconds:%d\nuptime_in_days:%d\n",
 		redisVersion, c.server.describeMode(), runtime.GOOS, runtime.GOARCH, c.server.Version, c.server.Node,
-		cmp.Or(c.server.Mode, "none"), os.Getpid(), up, up/86400)
+		c.server.Mode, os.Getpid(), up, up/86400)
 }
 
 func (c *call) infoMemory() string {

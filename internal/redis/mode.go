@@ -22,21 +22,16 @@ type Mode string
 
 // The modes of the Redis port.
 const (
-	NoMode         Mode = ""           // the database's number selects its key groups, and clients cannot discover nodes
-	StandaloneMode Mode = "standalone" // each database is one key group, and every node is also a Sentinel
+	StandaloneMode Mode = "standalone" // the default: each new database is one key group, and every node is also a Sentinel
 	ClusterMode    Mode = "cluster"    // there is only database 0, whose keys are grouped by hash tag
 )
 
-// bucketSuffix returns the suffix that the mode requires in the name of a database's bucket.
+// bucketSuffix returns the suffix in the name of a new database's bucket.
 func (m Mode) bucketSuffix() string {
-	switch m {
-	case StandaloneMode:
-		return kv.GroupAll
-	case ClusterMode:
+	if m == ClusterMode {
 		return kv.GroupSlot
-	default:
-		return ""
 	}
+	return kv.GroupAll
 }
 
 // describeMode returns the mode that INFO and HELLO report.
@@ -44,46 +39,38 @@ func (s *Server) describeMode() string {
 	if s.isSentinelPort {
 		return sentinelRole
 	}
-	return string(cmp.Or(s.Mode, StandaloneMode))
+	return string(s.Mode)
 }
 
 // checkMode rejects an unknown mode, and other settings that contradict the mode.
 func (s Settings) checkMode() error {
-	suffix := s.Mode.bucketSuffix()
 	switch {
-	case s.SentinelName != defaultSentinelName && s.Mode != StandaloneMode:
-		return fmt.Errorf("redis-sentinel-name=%s has no effect: set redis-mode=standalone, or remove it", s.SentinelName)
+	case s.Mode != StandaloneMode && s.Mode != ClusterMode:
+		return fmt.Errorf("unknown redis-mode %q: use standalone or cluster", s.Mode)
 	case strings.ContainsFunc(s.SentinelName, func(r rune) bool { return r <= ' ' || r > '~' }):
 		return fmt.Errorf("invalid redis-sentinel-name %q: use ASCII characters without spaces", s.SentinelName)
-	case s.Mode == NoMode:
+	case s.Mode == StandaloneMode:
 		return nil
-	case suffix == "":
-		return fmt.Errorf("unknown redis-mode %q: use standalone or cluster", s.Mode)
-	case s.Mode == ClusterMode && len(s.Buckets) > 1:
+	case s.SentinelName != defaultSentinelName:
+		return fmt.Errorf("redis-sentinel-name=%s has no effect: set redis-mode=standalone, or remove it", s.SentinelName)
+	case len(s.Buckets) > 1:
 		return fmt.Errorf("redis-mode=cluster has only database 0, but redis-buckets names %d buckets: name one", len(s.Buckets))
-	}
-	if i := slices.IndexFunc(s.Buckets, func(name string) bool { return !strings.HasSuffix(name, suffix) }); i >= 0 && !s.grouped {
-		return fmt.Errorf("redis-mode=%s cannot use bucket %s: in redis-buckets, name only buckets that end in %s", s.Mode, s.Buckets[i], suffix)
-	}
-	n := cmp.Or(s.N, s.defaults.N)
-	ofPort, ofCluster := bucket.Properties{N: n}, bucket.Properties{N: n, W: s.defaults.W.String()}
-	if why := cmp.Or(s.obstacleToHomes("", ofPort), s.obstacleToHomes("", ofCluster)); why != "" {
-		return fmt.Errorf("redis-mode=%s needs linearizable databases, which redis-w or default-w prevents: %s", s.Mode, why)
+	case !s.grouped && !kv.HasSlots(s.Buckets[0]):
+		return fmt.Errorf("redis-mode=cluster cannot use bucket %s: in redis-buckets, name only buckets that end in ~slot", s.Buckets[0])
 	}
 	return nil
 }
 
-// checkBucketMode returns an error if an existing bucket cannot provide what the mode promises.
+// checkBucketMode returns an error if an existing bucket cannot provide what its name or the mode promises. Standalone mode accepts
+// any key groups, because it refuses the commands that span them.
 func (s Settings) checkBucketMode(name string, e bucket.Entry) error {
-	m := s.Mode
-	switch suffix := m.bucketSuffix(); {
-	case m == NoMode:
-	case !strings.HasSuffix(name, suffix):
-		return fmt.Errorf("redis-mode=%s needs a bucket that ends in %s, but the database is stored in %s: remove the setting, "+
-			"or move the keys with starling bucket copy %[3]s NAME%[2]s and name that bucket in redis-buckets; "+
-			"if the keys are not needed, run starling bucket delete %[3]s --with-keys", m, suffix, name)
-	case !e.HasHomes:
-		return fmt.Errorf("redis-mode=%s needs a linearizable database: run %s", m, s.suggestCommand(name, e.Properties))
+	switch {
+	case s.Mode == ClusterMode && !kv.HasSlots(name):
+		return fmt.Errorf("redis-mode=cluster needs a bucket that ends in ~slot, but the database is stored in %s: remove the setting, "+
+			"or move the keys with starling bucket copy %[1]s NAME~slot and name that bucket in redis-buckets; "+
+			"if the keys are not needed, run starling bucket delete %[1]s --with-keys", name)
+	case kv.Grouped(name) && !e.HasHomes:
+		return fmt.Errorf("redis-mode=%s needs a linearizable database: run %s", s.Mode, s.suggestCommand(name, e.Properties))
 	}
 	return nil
 }
@@ -108,11 +95,16 @@ func (s Settings) CheckDatabases(t bucket.Table) (db int, err error) {
 
 // DescribeMismatch returns the message for the operator if another node has a different mode.
 func (m Mode) DescribeMismatch(other roster.Node) string {
-	theirs := "no redis-mode"
-	if other.Mode != "" {
-		theirs = "redis-mode=" + other.Mode
+	if other.Mode == "" {
+		return fmt.Sprintf("this node has redis-mode=%s, but %s runs release 0.8 without a mode: finish the upgrade", m, other.Name)
 	}
-	return fmt.Sprintf("this node has redis-mode=%s, but %s has %s: give all nodes the same mode", m, other.Name, theirs)
+	return fmt.Sprintf("this node has redis-mode=%s, but %s has redis-mode=%s: give all nodes the same mode", m, other.Name, other.Mode)
+}
+
+// ConflictsWith reports whether the operator must change the mode of this node or of another. A node of release 0.8 that has no
+// mode needs no change, because the upgrade gives it standalone mode.
+func (m Mode) ConflictsWith(other roster.Node) bool {
+	return m != cmp.Or(Mode(other.Mode), StandaloneMode)
 }
 
 // These constants limit how long a command waits for the nodes to agree on the roster. Clients give up quickly on a query
@@ -125,12 +117,11 @@ const (
 // checkMayCreate refuses to create a database's bucket while another node would create a different one. The database could
 // use only one of the two, and the writes to the other would seem to be lost.
 func (s *Server) checkMayCreate(ctx context.Context, db int) error {
-	isAlwaysOneGroup := kv.IsOneGroup(bucket.RedisBucket(db, bucket.Table{}.Has))
-	if s.Mode == NoMode || !s.grouped || isAlwaysOneGroup {
+	if !s.grouped {
 		return nil
 	}
 	for _, other := range s.Roster.AwaitSettled(ctx, agreementWait).Mismatched {
-		if s.Mode == StandaloneMode || Mode(other.Mode) == StandaloneMode {
+		if name := bucket.NewRedisBucket(db, other.Mode); name != "" && name != bucket.NewRedisBucket(db, string(s.Mode)) {
 			return proto.Errorf("database %d cannot be created: %s", db, s.Mode.DescribeMismatch(other))
 		}
 	}
@@ -139,11 +130,12 @@ func (s *Server) checkMayCreate(ctx context.Context, db int) error {
 
 // checkModeAllows returns an error if the port's mode forbids the command.
 func (c *call) checkModeAllows(cmd *command.Spec) error {
-	if c.server.Mode == NoMode || cmd.Flags&(command.Reads|command.Writes|command.PubSub|command.NeedsRead) == 0 {
+	if cmd.Flags&(command.Reads|command.Writes|command.PubSub|command.NeedsRead) == 0 {
 		return nil
 	}
 	if c.server.Roster.Current().Isolated {
 		c.client.closing = true // most clients look for another node only when their connection breaks
+		c.server.failures[slices.Index(FailureCodes[:], "NOREPLICAS")].Add(1)
 		return c.server.unavailableError(reasonIsolated)
 	}
 	if c.client.isClusterClient() && cmd.Keys != command.OneKey {
@@ -187,8 +179,8 @@ func (c *call) awaitReadyNodes() (*roster.Roster, error) {
 // formatNodeID returns a node's ID in the 40 hexadecimal digits that Redis uses.
 func formatNodeID(n roster.Node) string { return fmt.Sprintf("%016x%024d", uint64(n.ID), 0) }
 
-// TrackNodes keeps the roster current until ctx is done, and moves clients away from nodes that cannot serve them. A server
-// with a mode needs one such call.
+// TrackNodes keeps the roster current until ctx is done, and moves clients away from nodes that cannot serve them. A node
+// needs one such call.
 func (s *Server) TrackNodes(ctx context.Context, cluster roster.Cluster) {
 	ports := []*Server{s}
 	if s.sentinel != nil {
@@ -221,38 +213,4 @@ func (s *Server) disconnectClients() {
 	for _, c := range s.conns.All() {
 		c.Abort()
 	}
-}
-
-// requiresAtomicity reports whether a transaction that cannot be atomic is refused, instead of running command by command.
-func (c *client) requiresAtomicity() bool {
-	return c.server.Mode == StandaloneMode || c.isClusterClient()
-}
-
-const errNotAtomic = proto.Error("ERR nothing was done, because the transaction cannot be atomic: change at most 16 MiB, keep values " +
-	"within the bucket's max_value, and send SELECT, SCAN and commands on a whole database outside of MULTI")
-
-// checkMaySplit returns an error if the mode forbids running the commands of a transaction separately.
-func (c *call) checkMaySplit(calls []call) error {
-	if !c.client.requiresAtomicity() {
-		return nil
-	}
-	var names [][]byte
-	dataCommands := 0
-	for i := range calls {
-		if cmd := c.server.table.Find(calls[i].Args); cmd != nil && cmd.Flags&(command.Reads|command.Writes) != 0 {
-			names, dataCommands = append(names, calls[i].keyNames(cmd)...), dataCommands+1
-		}
-	}
-	if _, err := c.server.checkBucket(c.client.bucket); err != nil && dataCommands > 0 {
-		return err
-	}
-	if len(names) > 1 {
-		if _, err := c.client.commonHomeKey(names); err != nil {
-			return err
-		}
-	}
-	if dataCommands > 1 {
-		return errNotAtomic
-	}
-	return nil
 }

@@ -18,17 +18,16 @@ func completeSettings(s Settings) (Settings, error) {
 func TestSettingsThatContradictTheMode(t *testing.T) {
 	for want, s := range map[string]Settings{
 		"use standalone or cluster": {Mode: "sentinel"},
-		"end in ~one":               {Mode: StandaloneMode, Buckets: []string{"a~one", "b"}},
 		"end in ~slot":              {Mode: ClusterMode, Buckets: []string{"a~one"}},
 		"only database 0":           {Mode: ClusterMode, Buckets: []string{"a~slot", "b~slot"}},
-		"needs linearizable":        {Mode: StandaloneMode, R: coordinator.All, W: coordinator.One},
-		"has no effect":             {SentinelName: "jobs"},
+		"needs linearizable":        {R: coordinator.All, W: coordinator.One},
+		"has no effect":             {Mode: ClusterMode, SentinelName: "jobs"},
 		"without spaces":            {Mode: StandaloneMode, SentinelName: "my jobs"},
 		"remove redis-sentinel":     {Mode: ClusterMode, SentinelListen: ":26379"},
 		"a host and a port":         {Mode: StandaloneMode, SentinelListen: "26379"},
 		"without a port":            {AdvertiseHost: "db:6379"},
 		"clients can reach":         {AdvertiseHost: "[::]"},
-		"<nil>":                     {Mode: StandaloneMode, SentinelName: "jobs", N: 5},
+		"<nil>":                     {SentinelName: "jobs", N: 5, R: coordinator.All, W: coordinator.One, Buckets: []string{"a~one", "b"}},
 	} {
 		if _, err := completeSettings(s); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%v, want %s", err, want)
@@ -37,11 +36,12 @@ func TestSettingsThatContradictTheMode(t *testing.T) {
 }
 
 func TestDatabaseKeepsItsBucket(t *testing.T) {
-	for _, mode := range []Mode{NoMode, StandaloneMode, ClusterMode} {
+	for _, mode := range []Mode{StandaloneMode, ClusterMode} {
 		s, _ := completeSettings(Settings{Mode: mode})
-		for name, fits := range map[string]Mode{"redis-0": "", "redis-0~tag": "", "redis-0~slot": ClusterMode, "redis-0~one": StandaloneMode} {
+		for _, name := range []string{"redis-0", "redis-0~tag", "redis-0~slot", "redis-0~one"} {
+			fits := mode == StandaloneMode || name == "redis-0~slot"
 			table := tableWith(t, name, bucket.Change{Home: true})
-			if _, err := s.CheckDatabases(table); s.bucketOf(table, 0) != name || (err == nil) != (mode == NoMode || mode == fits) {
+			if _, err := s.CheckDatabases(table); s.bucketOf(table, 0) != name || (err == nil) != fits {
 				t.Errorf("mode %q with %s: bucket %s, %v", mode, name, s.bucketOf(table, 0), err)
 			}
 			// A node may learn of the bucket only while it creates its own.

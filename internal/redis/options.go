@@ -37,7 +37,7 @@ import (
 type Settings struct {
 	// Listen is the address to listen on, as host:port. If it is empty, the node has no Redis port.
 	Listen string
-	// Mode is the kind of Redis deployment that the port imitates.
+	// Mode is the kind of Redis deployment that the port imitates. The default is [StandaloneMode].
 	Mode Mode
 	// SentinelName is the master's name for Sentinel clients. The default is mymaster.
 	SentinelName string
@@ -45,9 +45,8 @@ type Settings struct {
 	SentinelListen string
 	// AdvertiseHost overrides the host that Sentinel and cluster clients are given for this node.
 	AdvertiseHost string
-	// Buckets names the bucket of each database, starting with database 0. By default, database N uses the
-	// bucket redis-N if that exists. Otherwise the name gets a suffix such as "~slot" or "~one", which tells
-	// the cluster to place related keys together so that they can change atomically.
+	// Buckets names the bucket of each database, starting with database 0. By default, a new database N gets the bucket
+	// redis-N~one, or redis-0~slot in cluster mode. The suffix determines which keys can change together atomically.
 	Buckets []string
 	// N, R, W and Durability apply to all commands. They default to the cluster's settings.
 	N          int
@@ -71,6 +70,7 @@ const defaultDatabases = setting.DefaultDatabases
 // WithDefaults fills in missing settings, using the cluster's defaults where needed, and validates the
 // result.
 func (s Settings) WithDefaults(defaults coordinator.Defaults) (Settings, error) {
+	s.Mode = cmp.Or(s.Mode, StandaloneMode)
 	if len(s.Buckets) == 0 {
 		s.grouped = true
 		for i := range defaultDatabases {
@@ -97,7 +97,7 @@ func (s Settings) WithDefaults(defaults coordinator.Defaults) (Settings, error) 
 		return s, fmt.Errorf("redis address %q: give a host and a port, such as 127.0.0.1:6379", s.Listen)
 	}
 	s.AdvertiseHost = strings.Trim(s.AdvertiseHost, "[]")
-	return s, cmp.Or(s.checkQuorums(), s.checkMode(), s.checkDiscovery())
+	return s, cmp.Or(s.checkQuorums(), s.checkWriteQuorum(), s.checkMode(), s.checkDiscovery())
 }
 
 // checkDiscovery validates the addresses by which Sentinel and cluster clients find the node.
@@ -131,6 +131,19 @@ func (s Settings) checkQuorums() error {
 			"choose r + w > n, such as quorum for both", r, w, n)
 	}
 	return err
+}
+
+// checkWriteQuorum rejects a redis-w that no new database could use. Only a bucket without key groups can do without homes.
+func (s Settings) checkWriteQuorum() error {
+	hasPlainBucket := !s.grouped && slices.ContainsFunc(s.Buckets, func(name string) bool { return !kv.Grouped(name) })
+	if s.W == (coordinator.Count{}) || hasPlainBucket {
+		return nil
+	}
+	if why := s.obstacleToHomes("", bucket.Properties{N: cmp.Or(s.N, s.defaults.N)}); why != "" {
+		return fmt.Errorf("the Redis port needs linearizable databases, which redis-w prevents (%s); "+
+			"for databases without homes, name their buckets in redis-buckets", why)
+	}
+	return nil
 }
 
 // overlapsFor reports whether the port's r and w make every read see earlier writes in a bucket with n replicas.
@@ -170,7 +183,7 @@ type Options struct {
 	OldestRelease func() release.Number
 	// CheckAgreement returns an error while other nodes may keep a database elsewhere. It must not block, and may be nil.
 	CheckAgreement func(db int) error
-	// Roster is required only with a mode.
+	// Roster tracks the other nodes. If it is nil, the server knows of none, and so directs no Sentinel or cluster clients.
 	Roster *roster.Tracker
 	// SlowLog, HotKeys and Tracer are shared with the node's HTTP server. If they are nil, the server creates its own.
 	SlowLog *slowlog.Log

@@ -239,11 +239,7 @@ func (l lane) runCommands(on *coroutine.Coroutine) {
 		}
 		last := l.calls[n-1]
 		l.calls = l.calls[n:]
-		if last.queued {
-			for _, c := range l.calls {
-				c.skipAfter(last)
-			}
-		} else if last.needsFlush() { // the later commands must not overtake the repeated read
+		if last.needsFlush() { // the later commands must not overtake the repeated read
 			for _, c := range l.calls {
 				c.postponed = true
 			}
@@ -294,7 +290,8 @@ func (l lane) buildSeries() (all []executor.Procedure) {
 			args, script, err = c.argsForHome(cmd)
 			return err
 		}
-		if c.err != nil || cmd.Flags&(command.Writes|command.Fast) == 0 || c.Guard(prepare) != nil {
+		// Only this node can check the offset of SETRANGE against its max-value.
+		if c.err != nil || cmd.Flags&(command.Writes|command.Fast) == 0 || cmd.Name == "setrange" || c.Guard(prepare) != nil {
 			break
 		}
 		if size += command.TotalLength(c.Args); size > maxSeriesBytes {

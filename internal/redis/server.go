@@ -24,6 +24,7 @@ import (
 	"github.com/starling-kv/starling/internal/redis/keyspace"
 	"github.com/starling-kv/starling/internal/redis/monitor"
 	"github.com/starling-kv/starling/internal/redis/proto"
+	"github.com/starling-kv/starling/internal/redis/roster"
 	"github.com/starling-kv/starling/internal/redis/tracking"
 	"github.com/starling-kv/starling/kv"
 )
@@ -78,7 +79,7 @@ func New(o Options) *Server {
 
 func newServer(o Options, table *command.Table) *Server {
 	o.SlowLog, o.HotKeys = cmp.Or(o.SlowLog, new(slowlog.Log)), cmp.Or(o.HotKeys, new(hotkeys.Tracker))
-	o.Tracer = cmp.Or(o.Tracer, new(trace.Tracer))
+	o.Tracer, o.Roster = cmp.Or(o.Tracer, new(trace.Tracer)), cmp.Or(o.Roster, roster.NewTracker(roster.Node{}, 0))
 	s := &Server{
 		Options: o, table: table, started: time.Now(), creating: make(chan struct{}, 1),
 		options: coordinator.Options{N: o.N, R: o.R, W: o.W, Durability: o.Durability},

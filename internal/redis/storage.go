@@ -17,8 +17,8 @@ import (
 type accessMode uint8
 
 const (
-	// separateRequests sets no limit. It is for commands that promise no atomicity: iterators, commands on several key
-	// groups, and those in a bucket without homes.
+	// separateRequests sets no limit. It is for commands that promise no atomicity: iterators, commands on a database
+	// with several key groups, those that cluster clients split by slot, and those in a bucket without homes.
 	separateRequests accessMode = iota
 	readsOnly                   // any number of reads, which must see the same version
 	oneWrite                    // a single mutation, which depends on no read
@@ -193,18 +193,12 @@ func (c *call) replaceAtHome(key kv.Key, op coordinator.Op) (existed bool, err e
 	if op.Ends != 0 { // the bucket has become linearizable during a SET
 		return false, command.ErrNeedsHome
 	}
-	reply, err := c.runPart(key, args...)
-	return string(reply) != ":0\r\n", err
-}
-
-// runPart runs a part of the current command at a key's home. It returns an error reply as an error.
-func (c *call) runPart(key kv.Key, args ...[]byte) ([]byte, error) {
 	reply, err := c.RunAtHome(key, args...)
 	if err == nil && proto.IsError(reply) {
-		return nil, proto.Error(bytes.TrimSpace(reply[1:]))
+		return false, proto.Error(bytes.TrimSpace(reply[1:]))
 	}
 	c.progressed = c.progressed || err == nil
-	return reply, err
+	return string(reply) != ":0\r\n", err
 }
 
 // Clear implements [command.Storage].

@@ -2,11 +2,9 @@ package redis
 
 import (
 	"bytes"
-	"errors"
 	"slices"
 	"strings"
 
-	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/executor"
@@ -23,7 +21,7 @@ var transactionCommands = []command.Spec{
 	{
 		Name: "exec", Arity: 1, Flags: command.NoScript | command.NoMulti, Run: onConnection(handleExec),
 		Summary: "Runs the commands queued since MULTI.",
-		Differs: "A transaction on one key or one group is atomic. For others, see [below](#transactions).",
+		Differs: "A transaction that cannot be atomic is refused: see [below](#transactions).",
 	},
 	{
 		Name: "multi", Arity: 1, Flags: command.Fast | command.NoScript | command.NoMulti, Run: onConnection(handleMulti),
@@ -80,8 +78,8 @@ func (c *call) queueCommand() error {
 	return nil
 }
 
-// checkQueuedQuota refuses to queue a command that the database's quota would refuse. A transaction on several key groups could
-// otherwise delete a key, and then fail to write its replacement.
+// checkQueuedQuota refuses to queue a command that the database's quota would refuse. As in Redis, EXEC then fails, so that
+// a transaction cannot delete a key and fail to write its replacement.
 func (c *call) checkQueuedQuota(cmd *command.Spec) error {
 	t := c.client.transaction
 	if t.selects = t.selects || cmd.Name == "select"; t.selects || c.server.CheckQuota == nil || !cmd.NeedsSpace() {
@@ -122,27 +120,32 @@ func handleExec(c *call) error {
 		calls[i].copyFrom(c)
 		calls[i].Args, calls[i].queued = t.commands[i], true
 	}
+	c.client.refreshBucket()
 	homeKey, err := c.transactionHomeKey(t)
-	switch w := t.watched; {
+	switch {
 	case err == nil:
-		return c.execInGroup(homeKey, calls, w)
-	case w == nil:
-		return c.splitTransaction(calls)
-	case errors.Is(err, errCrossSlot):
-		return err
-	case c.client.requiresAtomicity():
-		return errNotAtomic
+		return c.execInGroup(homeKey, calls, t.watched)
+	case t.watched == nil && c.countDataCommands(calls) <= 1:
+		c.execHere(calls)
+		return nil
 	}
-	return errOutsideWatchedGroup
-}
-
-// splitTransaction runs the commands of a transaction that cannot be atomic, if the port's mode allows that.
-func (c *call) splitTransaction(calls []call) error {
-	err := c.checkMaySplit(calls)
-	if err == nil {
-		c.execSeparately(calls)
+	if _, unusable := c.server.checkBucket(c.client.bucket); unusable != nil {
+		return unusable
 	}
 	return err
+}
+
+const errNotAtomic = proto.Error("ERR nothing was done, because the transaction cannot be atomic: change at most 16 MiB, keep values " +
+	"within the bucket's max_value, and send SELECT and commands on a whole database outside of MULTI")
+
+// countDataCommands returns how many commands of a transaction read or write keys.
+func (c *call) countDataCommands(calls []call) (n int) {
+	for i := range calls {
+		if c.server.table.Find(calls[i].Args).Flags&(command.Reads|command.Writes) != 0 {
+			n++
+		}
+	}
+	return n
 }
 
 // transactionHomeKey returns the key by which a transaction is routed to the one replica (home) that can run
@@ -151,7 +154,7 @@ func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 	var names [][]byte
 	if w := t.watched; w != nil {
 		if w.bucket != c.client.bucket {
-			return kv.Key{}, errCrossGroup
+			return kv.Key{}, errNotAtomic
 		}
 		names = slices.Clone(w.names)
 	}
@@ -163,22 +166,20 @@ func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 		case c.usesWholeGroup(args):
 			cmd, concerned = c.server.table.Find(args), [][]byte{[]byte(groupKey(c.client.bucket).Name)}
 			scans = scans || cmd.Flags&command.ScansKeys != 0
-		case c.server.table.Find(args) == nil: // an unsupported command gets an error reply, and the other commands still run
-			continue
 		default:
-			return kv.Key{}, errCrossGroup
+			return kv.Key{}, errNotAtomic
 		}
 		names, runs = append(names, concerned...), runs || mayUseUnnamedKeys(cmd)
 	}
 	if scans {
 		// If the listing fails, the transaction most likely fails too. It must not lose its atomicity instead.
 		if keys, _, _ := c.measureGroup(c.client.bucket, nil, maxLockedKeys); keys > maxLockedKeys {
-			return kv.Key{}, errCrossGroup
+			return kv.Key{}, errNotAtomic
 		}
 	}
 	switch {
 	case len(names) == 0:
-		return kv.Key{}, errCrossGroup
+		return kv.Key{}, errNotAtomic
 	case runs:
 		return c.groupHomeKey(names)
 	}
@@ -193,61 +194,27 @@ func mayUseUnnamedKeys(cmd *command.Spec) bool {
 // key group. Examples are FLUSHDB and a script that declares no keys.
 func (c *call) usesWholeGroup(args [][]byte) bool {
 	cmd := c.server.table.Find(args)
-	if cmd == nil || !kv.IsOneGroup(c.client.bucket) || c.client.lacksHomes() {
+	if !kv.IsOneGroup(c.client.bucket) || c.client.lacksHomes() {
 		return false
 	}
-	listsKeys := cmd.Flags&(command.ScansKeys|command.NoScript|command.Iterates) == command.ScansKeys
+	continuesScan := cmd.Flags&command.Iterates != 0 && string(args[1]) != "0" // the home cannot load a cursor
+	listsKeys := cmd.Flags&(command.ScansKeys|command.NoScript) == command.ScansKeys && !continuesScan
 	return listsKeys || strings.HasPrefix(cmd.Name, executor.NameEval)
 }
 
 const errTransactionReply = proto.Error("OOM command skipped: the replies of this transaction exceed redis-memory, split it")
 
-// execSeparately runs the commands of a transaction in order, without atomicity. Consecutive commands on one key group
-// share requests, as in a pipeline.
-func (c *call) execSeparately(calls []call) {
+// execHere runs a transaction on this node. At most one of its commands may use keys, and that command is refused unless it is
+// atomic by itself.
+func (c *call) execHere(calls []call) {
 	start := len(c.Buf)
 	c.WriteArray(len(calls))
-	for len(calls) > 0 {
-		n := 1
+	for i := range calls {
 		if len(c.Buf)-start > c.server.HeldBytes {
 			c.WriteError(errTransactionReply)
-		} else if n = c.client.countSameGroup(calls); n == 1 {
-			calls[0].runAndReply()
 		} else {
-			c.client.admitTogether(calls[:n], func() { c.client.runLanes(calls[:n]) })
-			for i := range calls[:n] {
-				c.Buf = append(c.Buf, calls[i].Buf...)
-			}
+			calls[i].runAndReply()
 		}
-		if n < len(calls) {
-			calls[n].skipAfter(&calls[n-1])
-		}
-		calls = calls[n:]
-	}
-}
-
-// countSameGroup returns how many of the leading commands can run in one lane of a pipeline. It is at least 1.
-func (c *client) countSameGroup(calls []call) int {
-	argsAt := func(i int) [][]byte { return calls[i].Args }
-	isInLane := func(i int) bool { return c.findLaneKey(argsAt(i)) == c.findLaneKey(argsAt(0)) }
-	if c.concurrentPrefix(min(2, len(calls)), argsAt) < 2 || !isInLane(1) {
-		return 1
-	}
-	n, most := 2, c.concurrentPrefix(len(calls), argsAt)
-	for n < most && isInLane(n) {
-		n++
-	}
-	return n
-}
-
-const errSkipped = proto.Error("TRYAGAIN command skipped: an earlier command of this transaction has timed out, and may still take effect")
-
-// skipAfter makes a command of a transaction fail if it could take effect before an earlier one.
-func (c *call) skipAfter(previous *call) {
-	e, ours := errors.AsType[*kv.Error](previous.err)
-	isInDoubt := ours && e.Outcome == kv.Unknown && e.Code != kv.CodeWrongKind
-	if isInDoubt || errors.Is(previous.err, errSkipped) {
-		c.err = errSkipped
 	}
 }
 
@@ -288,12 +255,6 @@ func (c *client) stopWatching() *watchSet {
 	}
 	return w
 }
-
-const (
-	errOutsideWatchedGroup = proto.Error("ERR nothing was done: after WATCH, a transaction may use only the watched key or other " +
-		"keys in its group: " + txn.OneGroupAdvice + ", or change other keys after EXEC")
-	errTransactionTooLarge = proto.Error("ERR nothing was done: after WATCH a transaction may change at most 16 MiB")
-)
 
 func handleWatch(c *call) error {
 	w := c.client.watched
@@ -379,11 +340,12 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 			continue
 		}
 		cmd := c.server.table.Find(one.Args)
-		var script *lua.Script
-		if one.err = one.acceptCommand(cmd, homeKey.Bucket); one.err == nil {
-			one.Args, script, one.err = one.argsForHome(cmd)
-			one.noteScript(script)
+		if err := one.acceptCommand(cmd, homeKey.Bucket); err != nil { // such as a token's role or rate limit
+			return err
 		}
+		var script *lua.Script
+		one.Args, script, one.err = one.argsForHome(cmd)
+		one.noteScript(script)
 		// Stop encoding once the transaction is too large to send. Continuing would needlessly copy a
 		// script's source for every EVALSHA.
 		if one.admitted = one.err == nil; one.admitted && size <= executor.MaxValueBytes {
@@ -395,19 +357,22 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 	// args holds only its two header fields, so there is no command to send. Return before withAdmission,
 	// which has the side effect of creating the bucket for the client's Redis database.
 	if w == nil && len(args) == 2 {
-		c.execSeparately(calls)
+		c.execHere(calls)
 		return nil
 	}
 	return c.withAdmission(func() error {
-		err := error(errTransactionTooLarge)
-		if size <= executor.MaxValueBytes && c.HasHomes() {
-			err = c.execAtHome(calls, homeKey, args)
+		switch {
+		case homeKey.Bucket != c.client.bucket:
+			return proto.Error("TRYAGAIN nothing was done, because another node has just created the database in a different bucket")
+		case !c.HasHomes() && w == nil && c.countDataCommands(calls) == 1:
+			c.execHere(calls)
+			return nil
+		case !c.HasHomes():
+			return c.client.noHomesError("transactions need")
+		case size > executor.MaxValueBytes:
+			return errNotAtomic
 		}
-		// If the transaction is too large to be atomic and no key is watched, run its commands separately.
-		if w == nil && errors.Is(err, errTransactionTooLarge) {
-			return c.splitTransaction(calls)
-		}
-		return err
+		return c.execAtHome(calls, homeKey, args)
 	})
 }
 
@@ -416,7 +381,7 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 func (c *call) execAtHome(calls []call, key kv.Key, args [][]byte) error {
 	reply, err := c.RunAtHome(key, args...)
 	if command.IsTooLarge(err) {
-		return errTransactionTooLarge
+		return errNotAtomic
 	}
 	if err != nil {
 		return err

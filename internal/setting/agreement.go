@@ -7,7 +7,6 @@ import (
 	"strings"
 
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/kv"
 )
 
 // Member holds the shared settings with which a member last ran. Values is nil if they are unknown.
@@ -104,10 +103,10 @@ func (v Values) findBucket(db int, t bucket.Table) string {
 	if !hasPort || list != "" || db >= DefaultDatabases || (db > 0 && v["redis-mode"] == "cluster") {
 		return ""
 	}
-	if name := bucket.RedisBucket(db, t.Has); t.Has(name) || v["redis-mode"] != "standalone" {
+	if name := bucket.RedisBucket(db, t.Has); t.Has(name) {
 		return name
 	}
-	return bucket.RedisBaseName(db) + kv.GroupAll
+	return bucket.NewRedisBucket(db, v["redis-mode"])
 }
 
 // FindIgnored returns the fixed settings that were edited without effect. A configured value may also differ from the actual

@@ -108,5 +108,14 @@ func (d Declaration) SuggestRemedy(node, value string) string {
 // Values holds settings by name. A setting that does not apply is absent, as are the Redis settings without a Redis port.
 type Values map[string]string
 
+// Lookup returns the value of a setting, and reports whether the setting applies. Release 0.8 reports an unset redis-mode as empty.
+// That counts as standalone, which the same configuration selects in this release.
+func (v Values) Lookup(name string) (value string, ok bool) {
+	if value, ok = v[name]; ok && name == "redis-mode" {
+		value = cmp.Or(value, "standalone")
+	}
+	return value, ok
+}
+
 // FormatValue returns a value as messages show it.
 func FormatValue(value string) string { return cmp.Or(value, "unset") }

@@ -25,8 +25,8 @@ func FindMostCommon(nodes []Values) Values {
 func CompareWithPrimary(own, primary Values) (flags string, hidesData bool) {
 	var all []string
 	for _, d := range All {
-		have, isSet := own[d.Name]
-		want, isKnown := primary[d.Name]
+		have, isSet := own.Lookup(d.Name)
+		want, isKnown := primary.Lookup(d.Name)
 		if !isSet || !isKnown || have == want {
 			continue
 		}

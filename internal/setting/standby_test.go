@@ -22,6 +22,7 @@ func TestCompareWithPrimary(t *testing.T) {
 		{"default-n=5", "--default-n=3", true},
 		{"redis-n=5", "--redis-n=3", true},
 		{"redis-mode=cluster", "--redis-mode=standalone", true},
+		{"redis-mode=", "", false}, // a node of release 0.8
 		{"redis-buckets=other", "--redis-buckets=", true},
 	} {
 		name, value, _ := strings.Cut(c.own, "=")

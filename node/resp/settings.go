@@ -12,7 +12,6 @@ type Mode = redis.Mode
 
 // The modes of the Redis port.
 const (
-	NoMode         = redis.NoMode         // the database's number selects its key groups, and clients cannot discover nodes
-	StandaloneMode = redis.StandaloneMode // each database is one key group, and every node is also a Sentinel
+	StandaloneMode = redis.StandaloneMode // the default: each new database is one key group, and every node is also a Sentinel
 	ClusterMode    = redis.ClusterMode    // there is only database 0, whose keys are grouped by hash tag
 )

@@ -134,11 +134,11 @@ func commandOrderBugs() []plantedBug {
 			new:  "		return m.now\n	}\n	return m.now\n",
 		},
 		{
-			name: "a command's place in a transaction is ignored", breaks: "a transaction across groups runs in order",
-			pkg: sim, test: "TestTransactionAcrossGroupsRunsInOrder",
+			name: "a transaction across groups runs command by command", breaks: "a transaction is atomic, or refused",
+			pkg: "./internal/redis/resptest", test: "TestSlotDatabaseRefusesSeveralGroups",
 			file: "internal/redis/transactions.go",
-			old:  "for n < most && isInLane(n) {",
-			new:  "for n < most {",
+			old:  "c.countDataCommands(calls) <= 1:",
+			new:  "c.countDataCommands(calls) <= 2:",
 		},
 		{
 			name: "a command's place in a pipeline is kept only per key", breaks: "a pipeline runs in order within a group",

@@ -74,7 +74,7 @@ func (e *examination) checkSharedSettings() {
 func (e *examination) groupBySetting(name string) map[string][]string {
 	nodes := make(map[string][]string)
 	for _, node := range slices.Sorted(maps.Keys(e.Repairs)) {
-		if value, ok := readSharedSettings(e.Repairs[node])[name]; ok {
+		if value, ok := readSharedSettings(e.Repairs[node]).Lookup(name); ok {
 			nodes[value] = append(nodes[value], node)
 		}
 	}

@@ -22,12 +22,6 @@ func (c *Call) Lookup() (*Spec, error) {
 	return cmd, nil
 }
 
-// IsUnsupported reports whether the command is one that Redis has and that Starling deliberately lacks.
-func (c *Call) IsUnsupported() bool {
-	_, known := alternativeTo(c.requestedName())
-	return known
-}
-
 // fullName returns the command's name as it appears in errors, such as "get" or "client|id".
 func (c *Call) fullName(cmd *Spec) string {
 	if name := Lower(c.Args[0]); name != cmd.Name {

@@ -67,7 +67,7 @@ var StringCommands = []command.Spec{
 	},
 	{
 		Name: "mset", Syntax: "key value [key value ...]", Arity: -3, Flags: command.Writes, Keys: command.KeySpec{First: 1, Last: -1, Step: 2},
-		Run: handleMSet, Summary: "Sets the values of keys.", Differs: "Keys in different groups are not set atomically.",
+		Run: handleMSet, Summary: "Sets the values of keys.", Differs: "The keys must belong to one group.",
 	},
 	{
 		Name: "psetex", Syntax: "key milliseconds value", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: setexHandler("PX"),

@@ -1,12 +1,9 @@
 package datatypes
 
 import (
-	"bytes"
-
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/internal/redis/command"
-	"github.com/starling-kv/starling/internal/redis/proto"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -14,20 +11,13 @@ import (
 
 var rangeRemovals = map[string]rangeKind{"zremrangebyrank": byRank, "zremrangebyscore": byScore, "zremrangebylex": byName}
 
-// IsRangeRemoval reports whether the command removes a range of a sorted set.
-func IsRangeRemoval(cmd *command.Spec) bool {
-	_, found := rangeRemovals[cmd.Name]
-	return found
-}
-
-// selectRemoved returns the members that the command removes, and how it has selected them.
-func selectRemoved(c *command.Call) ([]coordinator.ScoredMember, rangeKind, error) {
+// selectRemoved returns the members that the command removes.
+func selectRemoved(c *command.Call) ([]coordinator.ScoredMember, error) {
 	s, err := parseSelection(c, selection{by: rangeRemovals[command.Lower(c.Args[0])]})
 	if err != nil {
-		return nil, s.by, err
+		return nil, err
 	}
-	found, err := selectMembers(c, c.Key(1), s)
-	return found, s.by, err
+	return selectMembers(c, c.Key(1), s)
 }
 
 // removesAllMembers reports whether the command's range is unbounded at both ends.
@@ -52,7 +42,7 @@ func handleZRemRange(c *command.Call) error {
 		c.WriteInt(int64(removed))
 		return err
 	}
-	found, _, err := selectRemoved(c)
+	found, err := selectRemoved(c)
 	if err != nil {
 		return err
 	}
@@ -102,34 +92,4 @@ func rewriteWithout(c *command.Call, key kv.Key, members []coordinator.ScoredMem
 	}
 	_, err := c.Mutate(key, coordinator.PreconditionNone, append(ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: expiry})...)
 	return err
-}
-
-// removeUnchangedScript removes members, given as pairs of a name and a score, unless they have another score by now.
-// An empty score matches any.
-const removeUnchangedScript = `local removed = 0
-for i = 1, #ARGV, 2 do
-	local unchanged = ARGV[i + 1] == '' or redis.call('zscore', KEYS[1], ARGV[i]) == ARGV[i + 1]
-	removed = removed + (unchanged and redis.call('zrem', KEYS[1], ARGV[i]) or 0)
-end
-return removed`
-
-// SplitRangeRemoval returns commands that together do the work of a range removal that is too large for one step.
-// Each replies with the number of members that it has removed. They spare a member whose score changes in the
-// meantime, so that no concurrent write is lost.
-func SplitRangeRemoval(c *command.Call) (commands [][][]byte, err error) {
-	found, by, err := selectRemoved(c)
-	for len(found) > 0 {
-		args := [][]byte{[]byte("eval"), []byte(removeUnchangedScript), []byte("1"), c.Args[1]}
-		for size := 0; len(found) > 0 && size < coordinator.MaxMutationBytes/4; found = found[1:] {
-			var score []byte
-			if by != byName {
-				reply := proto.Reply{RESP3: true} // formats the score exactly as ZSCORE does
-				reply.WriteDouble(clientScore(found[0].Score.Float()))
-				score = bytes.Trim(reply.Buf, ",\r\n")
-			}
-			args, size = append(args, []byte(found[0].Name), score), size+len(c.Args[1])+scoredBytes(found[0])
-		}
-		commands = append(commands, args)
-	}
-	return commands, err
 }

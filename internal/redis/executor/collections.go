@@ -12,7 +12,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/proto"
 	"github.com/starling-kv/starling/kv"
 )
@@ -86,13 +85,10 @@ func (c Collections) hasHomes(key kv.Key) bool {
 
 // Clear is an atomic [coordinator.Coordinator.Clear]. If it removes only the key's value, that must be a number.
 //
-// It takes several steps only if a large collection is removed, and the key's other data cannot be written again in
-// the same step.
+// It refuses to remove a large collection if the key's other data cannot be written again in the same step.
 func (c Collections) Clear(ctx context.Context, m coordinator.Mutation, kinds ...kv.ItemKind) (removed int, err error) {
 	if c.hasHomes(m.Key) {
-		if removed, err = c.clearAtHome(ctx, m, kinds); !command.IsTooLarge(err) {
-			return removed, err
-		}
+		return c.clearAtHome(ctx, m, kinds)
 	}
 	return c.Coordinator.Clear(ctx, m, kinds...)
 }
@@ -164,7 +160,7 @@ func (c Collections) runAtHome(ctx context.Context, p coordinator.Procedure, nam
 	case err != nil:
 		return nil, err
 	case len(reply) == 0 || (reply[0] != replyDone && reply[0] != replyRefused):
-		// An earlier attempt has completed the request in several steps, and stored this reply.
+		// A node of release 0.8 has completed an earlier attempt in several steps, and stored this reply.
 		return wire.NewReader(nil), nil
 	}
 	if reply, _, _, err = DecodeResult(reply); err != nil {
@@ -185,7 +181,7 @@ func (e *execution) runCollectionRequest(ctx context.Context, p Procedure) (repl
 	} else {
 		reply, err = e.clearKinds(ctx, wire.NewReader(p.Args[1]))
 	}
-	// Only this refusal may be stored as a reply. After "too large", the request goes on under the same write ID.
+	// Only this refusal may be stored as a reply. After "too large", a node of release 0.8 goes on under the same write ID.
 	if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeNotNumber {
 		return append(wire.AppendString([]byte{replyRefused}, string(refusal.Code)), refusal.Message...), true, nil
 	}

@@ -258,10 +258,11 @@ func (e *execution) runCommand(ctx context.Context, p Procedure) (reply []byte, 
 	if err == nil {
 		err = c.Guard(func() error { return cmd.Run(c) })
 	}
-	// A transaction keeps the writes of a failed command. Handlers check arguments and types before they write, but a
-	// limit can stop one halfway.
+	// As in Redis, a transaction goes on after a command that has failed through its own fault. But a limit of this server must not
+	// leave a part of a command or of a transaction.
 	s, _ := c.Session.(*procedureSession)
-	if err != nil && s.hasWritten && (errors.Is(err, command.ErrProcedureMemory) || command.IsTooLarge(err)) {
+	isLimit := errors.Is(err, command.ErrProcedureMemory) || proto.HasCode(err, kv.CodeTooLarge)
+	if (isLimit && e.inTransaction) || (s.hasWritten && (isLimit || command.IsTooLarge(err))) {
 		e.abortProcedure(err)
 	}
 	if e.abort != nil {

@@ -123,15 +123,6 @@ func ReadCommandPrefix(c *command.Call) ([][]byte, error) {
 	return append(args, c.Args[r.firstKey-1]), nil
 }
 
-// ProbeID returns an ID to pass to XREADGROUP in place of id, so that the command performs all of its checks
-// but delivers nothing. An invalid ID is returned unchanged, so that the command still fails.
-func ProbeID(id []byte) []byte {
-	if _, err := parseStreamID(id, 0); err == nil || string(id) == ">" {
-		return []byte(maxStreamID.String())
-	}
-	return id
-}
-
 // LastStreamID returns the highest ID that was ever added to a stream.
 func LastStreamID(c *command.Call, key kv.Key) (string, error) {
 	s, err := openStream(c, key)

@@ -68,7 +68,7 @@ func TestAccess(t *testing.T) {
 	check(c, "CLIENT LIST", "NOPERM ")
 	check(c, "MULTI", "OK")
 	check(c, "SET a 2", "QUEUED")
-	check(c, "EXEC", "[NOPERM ")
+	check(c, "EXEC", "NOPERM ")
 	check(c, "SELECT 1", "OK")
 	check(c, "GET a", "NOPERM ")
 	if _, err := c.Write([]byte("SELECT 0\r\nGET a\r\nGET b\r\nSET a 2\r\nGET a\r\n")); err != nil {

@@ -15,6 +15,24 @@ import (
 	"github.com/starling-kv/starling/node"
 )
 
+// startOwnNode starts a node for a test whose data would disturb the others.
+func startOwnNode(t *testing.T) *node.Node {
+	t.Helper()
+	n, err := node.Start(t.Context(), nodeConfig(t.TempDir()), zap.NewNop())
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := n.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	if err := awaitReady(n.RedisAddress()); err != nil {
+		t.Fatal(err)
+	}
+	return n
+}
+
 // readWhileWriting repeats read commands while another client repeats write commands. Each key of reads is a
 // read command, and its value lists the allowed replies. Any other reply fails the test. All writes run once
 // before any read starts.
@@ -99,7 +117,7 @@ func TestCommandsOnAllKeysAreAtomic(t *testing.T) {
 }
 
 func TestReadsOfSeveralKeysAreAtomic(t *testing.T) {
-	for db, tag := range map[string]string{"0": "{torn}", "8": "torn:"} {
+	for db, tag := range map[string]string{slotDB: "{torn}", "0": "torn:"} {
 		named := strings.NewReplacer("@", tag).Replace
 		swap := `EVAL "for i = 1, #KEYS, 2 do redis.call('rename', KEYS[i], KEYS[i+1]) end" 6 `
 		c := connect(t)
@@ -118,7 +136,27 @@ func TestReadsOfSeveralKeysAreAtomic(t *testing.T) {
 	}
 }
 
-// A read of too many keys for one atomic operation still covers all of them.
+// A command that would block its database for too long is refused, unless it can be atomic without that.
+func TestCommandsOnVeryManyKeys(t *testing.T) {
+	skipUnlessSlow(t)
+	c := connectTo(t, startOwnNode(t).RedisAddress())
+	c.doLine("SELECT 2")
+	for i := range 21 {
+		c.expect(t, repeatArgs("MSET", 5000, strconv.Itoa(i)+":%d v"), "OK")
+	}
+	c.expect(t, repeatArgs("EXISTS", 100_001, "0:%d"), "5000")
+	c.expect(t, "KEYS *", "ERR the command cannot visit more than 100,000 keys atomically: use SCAN.*")
+	c.expect(t, "KEYS 7:4999*", `["7:4999"]`)
+	c.doLine("SELECT 0")
+	c.expect(t, "SET spared v", "OK")
+	c.expect(t, "FLUSHALL", "ERR the database is too large to be emptied atomically.*")
+	c.expect(t, "DEL spared", "1")
+	c.doLine("SELECT 2")
+	c.expect(t, "FLUSHDB", "ERR the database is too large to be emptied atomically.*starling bucket delete redis-2~one --with-keys")
+	c.expect(t, "DBSIZE", "105000")
+}
+
+// A read of so many keys is first tried without blocking their group.
 func TestReadOfVeryManyKeys(t *testing.T) {
 	skipIfShort(t)
 	c := connect(t)
@@ -147,7 +185,7 @@ func TestExpiryChangesAreAtomic(t *testing.T) {
 
 func TestFailedXReadGroupChangesNothing(t *testing.T) {
 	const none = "[0 nil nil nil]" //nolint:dupword // the reply of XPENDING for an empty group
-	for db, first := range map[string]string{"0": "apart:a", "8": "together:a"} {
+	for db, first := range map[string]string{slotDB: "{tagged}a", "8": "together:a"} {
 		c := connect(t)
 		named := strings.NewReplacer("@", strings.TrimSuffix(first, "a")).Replace
 		for _, line := range []string{
@@ -188,7 +226,8 @@ func TestFailedXGroupCreateChangesNothing(t *testing.T) {
 func TestScriptListsKeys(t *testing.T) {
 	const count = 1100 // more keys than one page of a listing holds
 	c := connect(t)
-	c.expect(t, `EVAL "return redis.call('keys', '*')" 0`, "ERR a script can list keys only .*redis://HOST:PORT/8.*")
+	c.doLine("SELECT " + slotDB)
+	c.expect(t, `EVAL "return redis.call('keys', '*')" 0`, "ERR a script can list keys only .*"+useOneGroup+".*")
 	c.doLine("SELECT 12")
 	c.expect(t, repeatArgs("MSET other v", count, "k:%04d v"), "OK")
 	c.doLine("DEL k:0500")
@@ -215,6 +254,7 @@ func TestScriptListsKeys(t *testing.T) {
 // As in Redis Cluster, the key "name" is in the same atomic group as the keys with the hash tag "{name}".
 func TestKeyGroupsWithItsHashTag(t *testing.T) {
 	testBothProtocols(t, []step{
+		{"SELECT " + slotDB, "OK", ""},
 		{`EVAL "redis.call('hset', 'KEY', 'owner', 1) return redis.call('incr', 'turns:{KEY}')" 2 KEY turns:{KEY}`, "1", ""},
 		{`EVAL "return redis.call('incr', 'turns:{KEY}')" 1 KEY`, "2", ""},
 		{"RENAME turns:{KEY} KEY", "OK", ""},
@@ -223,8 +263,10 @@ func TestKeyGroupsWithItsHashTag(t *testing.T) {
 		{"DEL KEY", "1", ""},
 		{"keys *KEY*", `["{KEY}:list"]`, ""},
 	})
-	connect(t).doLine("SET moving v")
-	readWhileWriting(t, "0", []string{"RENAME moving x:{moving}", "RENAME x:{moving} moving"},
+	c := connect(t)
+	c.doLine("SELECT " + slotDB)
+	c.doLine("SET moving v")
+	readWhileWriting(t, slotDB, []string{"RENAME moving x:{moving}", "RENAME x:{moving} moving"},
 		map[string][]string{"EXISTS moving x:{moving}": {"1"}})
 }
 
@@ -239,48 +281,31 @@ func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 		t.Fatal(status, reply)
 	}
 	c.expect(t, "SET name v", "OK")
-	c.expect(t, "RENAME name x:{name}", "ERR these keys are not in one group.*")
+	c.expect(t, "RENAME name x:{name}", "CROSSSLOT these keys are not in one group.*")
 	c.expect(t, `EVAL "return redis.call('get', 'x:{name}')" 1 name`, "ERR a script can access only the one key.*")
-	if status, _ := httpRequest(t, http.MethodGet, "/buckets/redis-7~slot", "", ""); status != http.StatusNotFound {
+	if status, _ := httpRequest(t, http.MethodGet, "/buckets/redis-7~one", "", ""); status != http.StatusNotFound {
 		t.Error("the database has a second bucket:", status)
 	}
 }
 
-// A bucket name such as "redis-1~slot" asks for atomic multi-key commands, but an admin may create that
-// bucket without making it linearizable. It must then behave like any other non-linearizable bucket. Commands
-// that need atomicity must fail with an error that says how to make the bucket linearizable.
-func TestGroupedBucketWithoutHomes(t *testing.T) {
+// An admin may create a database's bucket without making it linearizable. If its name promises key groups, the database refuses
+// all commands. Otherwise it refuses those on several keys, and transactions. The errors name the remedy.
+func TestBucketWithoutHomes(t *testing.T) {
 	trials.SkipUnlessSlow(t)
-	n, err := node.Start(t.Context(), nodeConfig(t.TempDir()), zap.NewNop())
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if err := n.Close(); err != nil {
-			t.Error(err)
-		}
-	})
-	if err := awaitReady(n.RedisAddress()); err != nil {
-		t.Fatal(err)
-	}
-	for db, name := range map[string]string{"1": "redis-1~slot", "2": "redis-2~tag", "8": "redis-8~one"} {
+	n := startOwnNode(t)
+	for db, name := range map[string]string{"1": "redis-1~slot", "2": "redis-2", "8": "redis-8~one"} {
 		adminRequest(t, http.MethodPut, n.AdminURL()+"/buckets/"+name, secret.AdminToken(nodeSecret), `{"policy":"lww"}`, &struct{}{})
 		c := connectTo(t, n.RedisAddress())
 		c.expect(t, "SELECT "+db, "OK")
-		c.expect(t, "MSET {a}1 x {a}2 y", "OK")
-		c.expect(t, "DBSIZE", "2")
-		c.expect(t, `EVAL "return redis.call('APPEND', KEYS[1], 'z')" 1 {a}1`, "2")
-		for _, command := range []string{"RENAME {a}1 {a}3", "MSETNX {a}3 x {a}4 y", `EVAL "return 1" 2 {a}1 {a}2`} {
-			if got := c.doLine(command); !strings.Contains(got, "starling bucket set "+name+" --home") {
-				t.Errorf("%s in %s: %s", command, name, got)
-			}
+		if db != "2" {
+			c.expect(t, "SET a 1", "ERR .*starling bucket set "+name+" --policy lww --home.*")
+			continue
 		}
-		const undeclared = `EVAL "return redis.call('SET', '{a}3', 'z')" 1 a`
-		if got := c.doLine(undeclared); !strings.HasPrefix(got, "ERR") || strings.Contains(got, "internal") {
-			t.Errorf("a script in %s uses a key that it has not declared: %s", name, got)
-		}
-		c.expect(t, "DEL {a}1 {a}3", "1")
-		c.expect(t, "FLUSHALL", "OK")
+		c.expect(t, "SET a 1", "OK")
+		c.expect(t, "MSET a 2 b 2", "CROSSSLOT .*")
+		c.expectTransaction(t, "INCR a; INCR a", "ERR transactions need .*starling bucket set redis-2 --home")
+		c.expectTransaction(t, "INCR a", "[2]")
+		c.expect(t, "FLUSHDB", "OK")
 		c.expect(t, "DBSIZE", "0")
 	}
 }

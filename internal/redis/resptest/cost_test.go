@@ -207,11 +207,11 @@ func TestAmplifyingCommandsAreRefused(t *testing.T) {
 		{"MGET <KEYbits>", 1000, "-OOM"},
 		{"HMGET KEYhash <f>", 1000, "-OOM"},
 		{"BITOP OR KEYout <KEYbits>", 1000, "-OOM"},
-		{"MULTI <; GET KEYbits> ; EXEC", 500, "-OOM"},
-		{"MULTI ; SELECT 0 <; LRANGE KEYlist 0 0> ; EXEC", 1000, "-OOM"},
+		{"MULTI <; GET KEYbits> ; EXEC", 500, "-ERR nothing was done: OOM"},
+		{"MULTI ; SELECT 0 <; LRANGE KEYlist 0 0> ; EXEC", 1000, "-ERR nothing was done"},
 		{"MULTI <; COMMAND> ; EXEC", 20_000, "-OOM"},
-		{"MULTI <; EVAL return(string.rep('x',1e7)) 1 KEYbits> ; EXEC", 50, "-OOM"},
-		{"MULTI <; EVAL redis.call('publish','c',string.rep('x',1e7)) 1 KEYbits> ; EXEC", 50, "-OOM"},
+		{"MULTI <; EVAL return(string.rep('x',1e7)) 1 KEYbits> ; EXEC", 50, "-ERR nothing was done: OOM"},
+		{"MULTI <; EVAL redis.call('publish','c',string.rep('x',1e7)) 1 KEYbits> ; EXEC", 50, "-ERR nothing was done: OOM"},
 		{"XCLAIM KEYstream g c 0 <1-1>", 1000, "-OOM"},
 		{"XPENDING KEYmany g - + 5000", 1, "-OOM"},
 		{"XINFO STREAM KEYmany FULL COUNT 0", 1, "-OOM"},
@@ -253,20 +253,11 @@ func TestRepeatedFieldsAndLargeValuesKeepTheirOrder(t *testing.T) {
 	}
 }
 
-// The reply to a blocking XREAD must stay within the memory limit. If the keys have different hash tags, the
-// reply includes only the streams that fit. If they share a hash tag, the read must be atomic, so it is
-// rejected.
+// The reply to a blocking XREAD must stay within the memory limit.
 func TestBlockingReadOfRepeatedStreamIsBounded(t *testing.T) {
 	skipUnlessSlow(t)
 	c, key := connect(t), uniqueTag()
 	c.do("XADD", key, "1-1", "f", strings.Repeat("x", 500_000))
 	const n = 500
 	c.expect(t, "XREAD BLOCK 1 STREAMS "+strings.Repeat(key+" ", n)+strings.Repeat("0 ", n), "OOM .*")
-	if _, err := c.Write(expandExample("XREAD BLOCK 1 STREAMS <"+key+"> elsewhere <0> 0", "", n)); err != nil {
-		t.Fatal(err)
-	}
-	header, err := c.in.ReadString('\n')
-	if got, _ := strconv.Atoi(strings.Trim(header, "*\r\n")); err != nil || got < 100 || got > 160 {
-		t.Errorf("the reply begins with %q (%v), want about 150 streams, which fill redis-memory and the overdraft", header, err)
-	}
 }

@@ -35,9 +35,11 @@ func TestSortStaysWithinItsGroup(t *testing.T) {
 		{"SORT_RO {KEY}l BY {KEY}*", `["b" "a"]`, ""},
 	})
 	c, waiter := connect(t), connect(t)
+	c.doLine("SELECT " + slotDB)
+	waiter.doLine("SELECT " + slotDB)
 	c.doLine("RPUSH {sorted}l 2 1")
 	c.expect(t, "SORT {sorted}l BY weight*", "ERR .* another group .*")
-	c.expect(t, "SORT {sorted}l STORE elsewhere", "ERR these keys are not in one group.*")
+	c.expect(t, "SORT {sorted}l STORE elsewhere", "CROSSSLOT these keys are not in one group.*")
 	waiter.startBlocking(t, "BLPOP {sorted}to 10")
 	c.expect(t, "SORT {sorted}l STORE {sorted}to", "2")
 	if got := waiter.read(); got != `["{sorted}to" "1"]` {

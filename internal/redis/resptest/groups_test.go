@@ -7,15 +7,15 @@ import (
 	"testing"
 )
 
-const useOneGroup = "make all keys one group with redis-mode=standalone (without a mode, use a database from 8 on: redis://HOST:PORT/8)"
+const useOneGroup = "in standalone mode, move the database to a bucket that ends in ~one with starling bucket copy"
 
-const errNotOneGroup = "ERR these keys are not in one group, so they cannot change atomically: " + useOneGroup +
+const errNotOneGroup = "CROSSSLOT these keys are not in one group, so they cannot be used together atomically: " + useOneGroup +
 	", or put the same {tag} in all key names"
 
-// Commands on several keys work if the keys are in one atomic group. In databases 0 to 7, the keys with the
-// same hash tag form a group. From database 8 on, all keys do.
+// Commands on several keys work if the keys are in one atomic group. By default, all keys of a database are.
 func TestSeveralKeys(t *testing.T) {
 	testBothProtocols(t, []step{
+		{"SELECT " + slotDB, "OK", ""},
 		{"SET KEY-a 1", "OK", ""},
 		{"RENAME KEY-a KEY-b", errNotOneGroup, ""},
 		{"SET {KEY}a 1 EX 1000", "OK", ""},
@@ -23,7 +23,7 @@ func TestSeveralKeys(t *testing.T) {
 		{"GET {KEY}b", `"1"`, ""},
 		{"TTL {KEY}b", "~1000", ""},
 		{"EXISTS {KEY}a", "0", ""},
-		{"SELECT 8", "OK", ""},
+		{"SELECT 0", "OK", ""},
 		{"MSET KEY-a 1 KEY-b 2", "OK", ""},
 		{"MGET KEY-a KEY-b", `["1" "2"]`, ""},
 		{"MSETNX KEY-b 3 KEY-c 3", "0", ""},
@@ -55,7 +55,6 @@ func TestSeveralKeys(t *testing.T) {
 
 func TestTransactionOnSeveralKeys(t *testing.T) {
 	testBothProtocols(t, []step{
-		{"SELECT 8", "OK", ""},
 		{"WATCH KEY-a KEY-b", "OK", ""},
 		{"WATCH KEY-c", "OK", ""},
 		{"MULTI", "OK", ""},
@@ -110,16 +109,31 @@ func TestNoMessageWithoutChanges(t *testing.T) {
 	}
 }
 
-// Every error about keys that cannot change together atomically must point the user to database 8, where any
-// keys can.
-func TestRefusalsNameDatabase8(t *testing.T) {
+// A database with several key groups refuses everything that spans them, names the remedy, and changes nothing.
+func TestSlotDatabaseRefusesSeveralGroups(t *testing.T) {
 	c := connect(t)
-	for _, command := range []string{
-		"RENAME a b", "WATCH a b", `EVAL "return 1" 2 a b`,
-		`EVAL "return redis.call('get', 'b')" 1 a`, `EVAL "return redis.call('get', 'b')" 1 {tag}a`,
-	} {
-		c.expect(t, command, "ERR .*redis://HOST:PORT/8.*")
+	for _, line := range []string{"SELECT " + slotDB, "SET a 1", "RPUSH l x", "XADD s 1 f v"} {
+		c.doLine(line)
 	}
+	for _, command := range []string{
+		"MSET a 2 b 2", "MGET a b", "DEL a b", "UNLINK a b", "EXISTS a b", "SUNION x y", "ZUNION 2 x y", "PFCOUNT x y", "RENAME a b",
+		"BLPOP x l 1", "LMPOP 2 x l LEFT", "XREAD STREAMS s x 0 0", "XREAD BLOCK 1 STREAMS s x 0 0", "WATCH a b", `EVAL "return 1" 2 a b`,
+	} {
+		c.expect(t, command, "CROSSSLOT .*"+useOneGroup+".*")
+	}
+	for _, key := range []string{"a", "{tag}a"} {
+		c.expect(t, `EVAL "return redis.call('get', 'b')" 1 `+key, "ERR .*"+useOneGroup+".*")
+	}
+	for commands, want := range map[string]string{
+		"SET a 2; SET b 2": "CROSSSLOT .*", "GET a; GET b": "CROSSSLOT .*", "MSET a 2 b 2": "[CROSSSLOT .*]",
+		"SET a 2; DBSIZE": errNotAtomic, "FLUSHDB": "[" + errNotAtomic + "]",
+	} {
+		c.expectTransaction(t, commands, want)
+	}
+	c.expect(t, "GET a", `"1"`)
+	c.expect(t, "EXISTS b", "0")
+	c.expect(t, "LLEN l", "1")
+	c.expect(t, "DEL a", "1")
 }
 
 // The writes of pipelined scripts are committed together. Each script must still get the same reply as if it
@@ -214,10 +228,11 @@ func TestPipelineWithUnbatchableCommands(t *testing.T) {
 		{"INCR", "set"},
 	}
 	want := []string{"1200", "1", "WRONGTYPE", "OK", "1201", `"xxx`, "1", "1", "ERR", "2"}
-	for _, db := range []string{"0", "8"} {
+	for _, db := range []string{"0", slotDB} {
 		c := connect(t)
 		c.doLine("SELECT " + db)
-		c.doLine("DEL set other")
+		c.doLine("DEL set")
+		c.doLine("DEL other")
 		pipeline := make([]byte, 0, 128<<10)
 		for _, words := range commands {
 			pipeline = append(pipeline, encode(words...)...)

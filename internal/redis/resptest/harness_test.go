@@ -21,6 +21,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/redis"
 	"github.com/starling-kv/starling/internal/redis/lua"
@@ -84,8 +85,16 @@ func testOnNode(m *testing.M) (code int, err error) {
 	if err := awaitReady(redisAddress); err != nil {
 		return 1, err
 	}
+	for _, db := range []string{slotDB, "5", "6"} {
+		if _, err := n.BucketAdmin().Put(context.Background(), "redis-"+db+"~slot", bucket.Change{Policy: bucket.LWW, Home: true}); err != nil {
+			return 1, err
+		}
+	}
 	return m.Run(), nil
 }
+
+// slotDB is a database whose keys are grouped by hash tag, as in cluster mode or in a cluster that an earlier release has created.
+const slotDB = "4"
 
 var nodeSecret = bytes.Repeat([]byte{7}, 32)
 

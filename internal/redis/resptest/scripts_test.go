@@ -13,7 +13,10 @@ func TestScripts(t *testing.T) {
 		c := connect(t)
 		c.doLine("HELLO " + protocol)
 		for _, s := range []struct{ ask, want string }{ // for an error, want is a prefix of the reply
-			{"DEL s:a s:h s:u", ""},
+			{"SELECT " + slotDB, "OK"},
+			{"DEL s:a", ""},
+			{"DEL s:h", ""},
+			{"DEL s:u", ""},
 			{`EVAL "return 1" 0`, "1"},
 			{`EVAL "return {KEYS[1], ARGV[1], ARGV[2]}" 1 s:a b c`, `["s:a" "b" "c"]`},
 			{`EVAL "return redis.call('get', KEYS[1])" 1 s:a`, "nil"},
@@ -31,9 +34,9 @@ func TestScripts(t *testing.T) {
 			{"HGET s:h a", `"1"`},
 			{`EVAL "return redis.call('set', 's:u', 5)" 0`, "OK"}, // the script uses a key that it did not declare
 			{"GET s:u", `"5"`},
-			{`EVAL "redis.call('get', 's:u') return redis.call('get', 's:a')" 0`, "ERR redis-0~slot/s:a is in another group"},
-			{`EVAL "return redis.call('get', 's:u')" 1 s:a`, "ERR redis-0~slot/s:u is in another group"},
-			{`EVAL "return 1" 2 s:a s:b`, "ERR these keys are not in one group"},
+			{`EVAL "redis.call('get', 's:u') return redis.call('get', 's:a')" 0`, "ERR redis-4~slot/s:a is in another group"},
+			{`EVAL "return redis.call('get', 's:u')" 1 s:a`, "ERR redis-4~slot/s:u is in another group"},
+			{`EVAL "return 1" 2 s:a s:b`, "CROSSSLOT these keys are not in one group"},
 			{`EVAL "return 1" x`, "ERR value is not an integer"},
 			{`EVAL "return 1" -1`, "ERR Number of keys can't be negative"},
 			{`EVAL "return 1" 1`, "ERR Number of keys can't be greater than number of args"},

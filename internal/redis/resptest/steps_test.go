@@ -93,21 +93,34 @@ func TestLargeRangeIsRemovedInOneStep(t *testing.T) {
 	c.expect(t, "EXPIRETIME trimmed", "9000000000")
 }
 
-// Neither half fits into one step. A member that leaves the range while the steps run must stay.
-func TestHalfOfLargeSortedSetIsRemovedInSteps(t *testing.T) {
+// Neither half fits into one step.
+func TestHalfOfLargeSortedSetIsNotRemoved(t *testing.T) {
 	skipUnlessSlow(t)
-	c, moved := fillSortedSet(t, "halved", 2*largeKeyMembers), 0
-	var removed string
-	repeatBeside(connect(t), func(c *conn, _ int) {
-		hasBegun := c.do("ZCOUNT", "halved", "0", "0") == "0"
-		if hasBegun && moved == 0 && c.do("ZADD", "halved", "XX", "CH", "-1", longMember(largeKeyMembers-1)) == "1" {
-			moved = 1
+	c := fillSortedSet(t, "halved", 2*largeKeyMembers)
+	c.expect(t, "ZREMRANGEBYSCORE halved 0 "+strconv.Itoa(largeKeyMembers-1), "ERR .*")
+	c.expect(t, "ZCARD halved", strconv.Itoa(2*largeKeyMembers))
+	c.expect(t, "ZREMRANGEBYSCORE halved 0 999", "1000")
+}
+
+// A step can neither remove the set item by item, nor write the value again, whose context clients may hold.
+func TestHTTPRefusesDeleteOfSeveralSteps(t *testing.T) {
+	skipUnlessSlow(t)
+	httpRequest(t, http.MethodPut, "/buckets/crowded", "", `{"home": true}`)
+	httpRequest(t, http.MethodPut, "/kv/crowded/k", "", "value")
+	members := make([]string, 200)
+	for from := 0; from < largeKeyMembers; from += len(members) {
+		for i := range members {
+			members[i] = longMember(from + i)
 		}
-	}, func() { removed = c.do("ZREMRANGEBYSCORE", "halved", "0", strconv.Itoa(largeKeyMembers-1)) })
-	if removed != strconv.Itoa(largeKeyMembers-moved) {
-		t.Errorf("removed %s members, after %d had left the range", removed, moved)
+		httpRequest(t, http.MethodPost, "/set/crowded/k", "", `{"add": ["`+strings.Join(members, `","`)+`"]}`)
 	}
-	c.expect(t, "ZCARD halved", strconv.Itoa(largeKeyMembers+moved))
+	status, reply := httpRequest(t, http.MethodDelete, "/set/crowded/k", "", "")
+	if status != http.StatusRequestEntityTooLarge || !strings.Contains(reply, "not_applied") || !strings.Contains(reply, "in parts") {
+		t.Errorf("got %d %s, want a refusal with the remedy", status, reply)
+	}
+	if _, reply := httpRequest(t, http.MethodGet, "/set/crowded/k?limit=1", "", ""); !strings.Contains(reply, longMember(0)) {
+		t.Errorf("the first member is gone: %.200s", reply)
+	}
 }
 
 func TestHTTPDeletesLargeCollectionInOneStep(t *testing.T) {
@@ -229,6 +242,16 @@ func TestValuesWithEqualChecksumsStayApart(t *testing.T) {
 	c.want("2", "HSET", "equal", "a", string(a), "b", string(b))
 	c.want(quotedList(string(a), string(b)), "MGET", "{equal}a", "{equal}b")
 	c.want(quotedList(string(a), string(b)), "HVALS", "equal")
+}
+
+// The replies of the reads use up the transaction's memory, so that its last write cannot run.
+func TestLimitStopsNoTransactionHalfway(t *testing.T) {
+	trials.SkipUnlessSlow(t)
+	skipIfShort(t)
+	c := connect(t)
+	c.do("SET", "halfway:large", strings.Repeat("v", 1<<20))
+	c.expectTransaction(t, "INCR halfway:first;"+strings.Repeat("GET halfway:large;", 70)+"APPEND halfway:large x", "ERR nothing was done.*")
+	c.expect(t, "EXISTS halfway:first", "0")
 }
 
 // The transaction's replies use up its memory. DEL then removes the string, but cannot read the list.

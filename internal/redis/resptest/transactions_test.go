@@ -1,6 +1,7 @@
 package resptest
 
 import (
+	"net/http"
 	"strconv"
 	"strings"
 	"testing"
@@ -17,21 +18,15 @@ func TestTransactions(t *testing.T) {
 		{"SET KEY 1", "QUEUED", ""},
 		{"INCR KEY", "QUEUED", ""},
 		{"HGET KEY x", "QUEUED", ""},
-		{"SELECT 1", "QUEUED", ""},
-		{"GET KEY", "QUEUED", ""},
-		{"SELECT 0", "QUEUED", ""},
-		{"EXEC", "[OK 2 WRONGTYPE Operation against a key holding the wrong kind of value OK nil OK]", ""},
+		{"EXEC", "[OK 2 WRONGTYPE Operation against a key holding the wrong kind of value]", ""},
 		{"MULTI", "OK", ""},
 		{"SET KEY 5", "QUEUED", ""},
 		{"NOTHING", "ERR unknown command 'NOTHING', with args beginning with: ", ""},
 		{"EXEC", "EXECABORT Transaction discarded because of previous errors.", ""},
 		{"MULTI", "OK", ""},
-		{"LCS KEY KEY", "QUEUED", ""},
-		{"GET KEY", "QUEUED", ""},
-		{
-			"EXEC", "[ERR unknown command 'lcs': read both values and compare them in the client " +
-				`"2"]`, "",
-		},
+		{"SET KEY 5", "QUEUED", ""},
+		{"LCS KEY KEY", "ERR unknown command 'lcs': read both values and compare them in the client", ""},
+		{"EXEC", "EXECABORT Transaction discarded because of previous errors.", ""},
 		{"MULTI", "OK", ""},
 		{"SET KEY 5", "QUEUED", ""},
 		{"DISCARD", "OK", ""},
@@ -43,14 +38,33 @@ func TestTransactions(t *testing.T) {
 		{"INCR KEY", "QUEUED", ""},
 		{"PING", "QUEUED", ""}, // PING uses no key, but its reply must keep its place in the result of EXEC
 		{"HGET KEY x", "QUEUED", ""},
-		{"LCS KEY KEY", "QUEUED", ""},
 		{`EVAL "return redis.call('incr', ARGV[1])" 1 KEY "KEY"`, "QUEUED", ""},
 		{"GET KEY", "QUEUED", ""},
-		{
-			"EXEC", "[3 PONG WRONGTYPE Operation against a key holding the wrong kind of value " +
-				`ERR unknown command 'lcs': read both values and compare them in the client 4 "4"]`, "",
-		},
+		{"EXEC", `[3 PONG WRONGTYPE Operation against a key holding the wrong kind of value 4 "4"]`, ""},
 	})
+}
+
+const errNotAtomic = "ERR nothing was done, because the transaction cannot be atomic.*"
+
+// expectTransaction sends commands, which are separated by semicolons, in a transaction. It checks the reply of EXEC like [conn.expect].
+func (c *conn) expectTransaction(t *testing.T, commands, want string) {
+	t.Helper()
+	for line := range strings.SplitSeq("MULTI;"+commands, ";") {
+		c.doLine(line)
+	}
+	c.expect(t, "EXEC", want)
+}
+
+func TestTransactionNeverRunsInPieces(t *testing.T) {
+	httpRequest(t, http.MethodPut, "/buckets/redis-3~one", "", `{"policy": "lww", "home": true, "max_value": 100}`)
+	c := connect(t)
+	c.doLine("SELECT 3")
+	for _, rest := range []string{"SELECT 1; SET other 1", "SCAN 7", "FLUSHALL", "SET other " + strings.Repeat("v", 200)} {
+		c.expectTransaction(t, "SET piece 1;"+rest, "ERR nothing was done.*")
+		c.expect(t, "EXISTS piece other", "0")
+	}
+	c.expectTransaction(t, "FLUSHALL", "["+errNotAtomic+"]")
+	c.expectTransaction(t, "SELECT 0; GET piece; PING", "[OK nil PONG]")
 }
 
 // Each command in a single-key transaction sees the effects of the earlier commands, including the expiry.
@@ -76,16 +90,12 @@ func TestTransactionOnOneKey(t *testing.T) {
 }
 
 func TestWatch(t *testing.T) {
-	const (
-		one  = errNotOneGroup
-		none = "ERR nothing was done: after WATCH, a transaction may use only the watched key or other keys in its group: " +
-			useOneGroup + ", or change other keys after EXEC"
-	)
 	testBothProtocols(t, []step{
+		{"SELECT " + slotDB, "OK", ""},
 		{"WATCH KEY", "OK", ""},
 		{`WATCH KEY "KEY"`, "OK", ""},
-		{"WATCH KEY other", one, ""},
-		{"WATCH other", one, ""},
+		{"WATCH KEY other", errNotOneGroup, ""},
+		{"WATCH other", errNotOneGroup, ""},
 		{"GET KEY", "nil", ""},
 		{"MULTI", "OK", ""},
 		{"SET KEY 5", "QUEUED", ""},
@@ -103,7 +113,7 @@ func TestWatch(t *testing.T) {
 		{"MULTI", "OK", ""},
 		{"SET KEY 6", "QUEUED", ""},
 		{"SET other 6", "QUEUED", ""},
-		{"EXEC", none, ""},
+		{"EXEC", errNotOneGroup, ""},
 		{"GET KEY", `"5"`, ""},
 		{"WATCH KEY", "OK", ""},
 		{"INCR KEY", "6", ""},
@@ -126,7 +136,7 @@ func TestWatch(t *testing.T) {
 
 // A change to a watched key aborts the transaction, even if a second change undoes it.
 func TestWatchNoticesChangesThatCancelOut(t *testing.T) {
-	for _, db := range []string{"0", "8"} {
+	for _, db := range []string{"0", slotDB} {
 		c, other := connect(t), connect(t)
 		c.expect(t, "SELECT "+db, "OK")
 		other.expect(t, "SELECT "+db, "OK")
@@ -194,8 +204,7 @@ func TestWatchNoticesChanges(t *testing.T) {
 	}
 }
 
-// A transaction that is too large for one atomic write runs command by command. If it follows a WATCH, it is
-// rejected instead.
+// A transaction that is too large for one atomic write is rejected.
 func TestLongTransaction(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	skipIfShort(t)
@@ -219,11 +228,7 @@ func TestLongTransaction(t *testing.T) {
 	if got := fill(small, 3, ""); got != added(3) || c.do("SCARD", small) != "3000" {
 		t.Error(got)
 	}
-	c.do("WATCH", large)
 	if got := fill(large, 9, padding); !strings.HasPrefix(got, "ERR nothing was done") || c.do("SCARD", large) != "0" {
-		t.Error(got)
-	}
-	if got := fill(large, 9, padding); got != added(9) || c.do("SCARD", large) != "9000" {
 		t.Error(got)
 	}
 }

@@ -1,7 +1,7 @@
 // Package roster tracks which nodes are ready for Redis clients, so that any node can answer SENTINEL and CLUSTER queries.
 //
 // Gossip takes too long to declare a node dead, and knows neither its readiness nor its Redis address. Nodes with a
-// redis-mode therefore exchange their status with each other node about once a second.
+// Redis port therefore exchange their status with each other node about once a second.
 //
 // The node that has been ready for the longest time is the primary. Sentinel clients are sent to it, and it lists the keys
 // for cluster clients. A node that returns never displaces it. Clients thus move only once per failure, and a client whose
@@ -24,7 +24,7 @@ import (
 type Node struct {
 	ID   kv.NodeID
 	Name string
-	Mode string // the setting redis-mode
+	Mode string // the setting redis-mode; empty on a node of release 0.8 that has none
 	Host string
 	Port int // 0 if the node has no Redis port
 

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -24,6 +25,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/base/jsontext"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 	"github.com/starling-kv/starling/internal/dev/trials"
@@ -80,11 +82,24 @@ func startBackupNodes(t *testing.T, count int, repairs node.RepairOptions, chang
 	c.check(err)
 	t.Cleanup(c.client.Close)
 	for _, db := range []int{0, 8} {
-		r := redis.NewClient(&redis.Options{Addr: plan.Node(1).Redis, DB: db, ReadTimeout: time.Minute, MaxRetries: -1})
+		o := &redis.Options{Addr: plan.Node(1).Redis, DB: db, ReadTimeout: time.Minute, MaxRetries: -1}
+		if db == 0 {
+			o.OnConnect = c.createSlotDatabase
+		}
+		r := redis.NewClient(o)
 		t.Cleanup(func() { _ = r.Close() })
 		c.redis = append(c.redis, r)
 	}
 	return c
+}
+
+// createSlotDatabase gives database 0 the key groups of cluster mode, unless it already has a bucket.
+func (c *backupCluster) createSlotDatabase(context.Context, *redis.Conn) error {
+	if table := c.nodes[0].Buckets(); table.Has(bucket.RedisBucket(0, table.Has)) {
+		return nil
+	}
+	_, err := c.nodes[0].BucketAdmin().Put(c.t.Context(), "redis-0~slot", bucket.Change{Policy: bucket.LWW, Home: true})
+	return err
 }
 
 func (c *backupCluster) start(i int) {
@@ -167,7 +182,7 @@ const plainKeys = 3*cluster.UndeletesPerRequest + 20
 func (c *backupCluster) fill() (keys []string) {
 	c.run("bucket", "set", "latest", "--policy=lww")
 	c.run("bucket", "set", "homed", "--home")
-	for _, bucket := range []string{"plain", "latest", "homed"} {
+	for _, bucketName := range []string{"plain", "latest", "homed"} {
 		for name, commands := range map[string][]string{
 			"value":    {"put KEY milk --ttl=1h --type=text/x-milk --meta=author=Zoë"},
 			"large":    {"put KEY " + strings.Repeat("x", 10_000)},
@@ -176,7 +191,7 @@ func (c *backupCluster) fill() (keys []string) {
 			"both":     {"counter add KEY 5", "put KEY 80 --blind"},
 			"mixed":    {"put KEY v", "set add KEY a b", "hash set KEY f=1", "expire KEY 1h"},
 		} {
-			key := bucket + "/" + name
+			key := bucketName + "/" + name
 			keys = append(keys, key)
 			for _, command := range commands {
 				c.run(strings.Fields(strings.Replace(command, "KEY", key, 1))...)
@@ -357,7 +372,9 @@ func TestRestoreKeepsNewerData(t *testing.T) {
 	c.run("put", "plain/large", "new", "--blind")
 	c.run("put", "latest/value", "new")
 	c.run("counter", "add", "plain/counter", "1")
-	c.do("del", "retyped", "zset", "hash", "counter")
+	for _, name := range []string{"retyped", "zset", "hash", "counter"} {
+		c.do("del", name)
+	}
 	c.do("sadd", "retyped", "a")
 	c.do("set", "zset", "a string")
 	c.do("incr", "counter")

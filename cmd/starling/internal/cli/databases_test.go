@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"os"
 	"path/filepath"
@@ -26,13 +27,8 @@ var databaseRemedy = regexp.MustCompile(`starling (bucket set .*) \(changing the
 
 func TestUnusableDatabaseIsReported(t *testing.T) {
 	t.Parallel()
-	for flags, mode := range map[string]resp.Mode{
-		"--ttl=24h":        resp.NoMode,
-		"--ttl=1h":         resp.StandaloneMode,
-		"--policy=lww":     resp.StandaloneMode,
-		"--w=local_quorum": resp.StandaloneMode,
-	} {
-		c := startRedisNode(t, mode)
+	for _, flags := range []string{"--ttl=1h", "--policy=lww", "--w=local_quorum"} {
+		c := startRedisNode(t, resp.StandaloneMode)
 		r := c.try("bucket", "set", "redis-8~one", flags)
 		remedy := databaseRemedy.FindStringSubmatch(r.err)
 		if r.code != 0 || remedy == nil {
@@ -53,6 +49,23 @@ func TestUnusableDatabaseIsReported(t *testing.T) {
 	}
 }
 
+// The manual's commands make a database with several key groups one group, and its clients need not reconnect.
+func TestMoveDatabaseToOneGroup(t *testing.T) {
+	t.Parallel()
+	c := startRedisNode(t, resp.StandaloneMode)
+	c.do("SET", "a", "1")
+	c.do("SET", "b", "2")
+	if err := c.redis[0].MGet(t.Context(), "a", "b").Err(); !strings.HasPrefix(fmt.Sprint(err), "CROSSSLOT") {
+		t.Errorf("before the move, MGET fails with %v", err)
+	}
+	c.run("bucket", "set", "redis-0~one", "--policy=lww", "--home", "--reap-after=5m")
+	c.run("bucket", "copy", "redis-0~slot", "redis-0~one")
+	c.run("bucket", "delete", "redis-0~slot", "--with-keys", "--yes")
+	if got, err := c.redis[0].MGet(t.Context(), "a", "b").Result(); fmt.Sprint(got) != "[1 2]" {
+		t.Errorf("after the move, MGET returns %v, %v", got, err)
+	}
+}
+
 // writeHook is a writer that passes each write to a function.
 type writeHook func(text string)
 
@@ -63,7 +76,7 @@ func (h writeHook) Write(p []byte) (int, error) {
 
 func TestUnknownSlotBucketIsReportedAndRetried(t *testing.T) {
 	t.Parallel()
-	c := startRedisNode(t, resp.NoMode)
+	c := startRedisNode(t, resp.StandaloneMode)
 	c.run("bucket", "set", "jobs~one", "--policy=lww", "--home")
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()

@@ -31,8 +31,8 @@ Each address has the form host:port.`,
 	"defaults": `Request defaults:
 A bucket or a request can override these. A quorum is a number, one, quorum, all, each_quorum or local_quorum.`,
 	"redis": `Redis port:
-Standalone mode has 16 databases, in the buckets redis-0~one to redis-15~one. Each lives on only n nodes.
-Cluster mode spreads one database, redis-0~slot, over all nodes. Without a mode, databases 0 to 7 are spread, and 8 to 15 are not.
+Standalone mode, the default, has 16 databases, in the buckets redis-0~one to redis-15~one. Each lives on only n nodes.
+Cluster mode spreads one database, redis-0~slot, over all nodes.
 Buckets that you name must have the lww policy. For Redis clients, r + w must be greater than n.`,
 	"resources": `Memory and disk:
 A size is a number of bytes, or has a unit, as in 512KiB or 2GiB.`,

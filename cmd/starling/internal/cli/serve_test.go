@@ -123,8 +123,8 @@ func TestServeSettings(t *testing.T) {
 		Defaults: coordinator.Defaults{N: 5, R: coordinator.One, W: quorum.Exactly(4), Timeout: 250 * time.Millisecond},
 		Repairs:  defaults.Repairs, RecordCache: 32 << 20, HeapLimit: 992 << 20,
 		Redis: resp.Settings{
-			ReapAfter: 5 * time.Minute,
-			Listen:    "127.0.0.1:6379", Buckets: []string{"sessions", "cache"}, N: 3, R: coordinator.One, W: quorum.Exactly(3),
+			Mode: resp.StandaloneMode, ReapAfter: 5 * time.Minute,
+			Listen: "127.0.0.1:6379", Buckets: []string{"sessions", "cache"}, N: 3, R: coordinator.One, W: quorum.Exactly(3),
 			Durability: coordinator.DurabilitySync, Connections: 100, HeldBytes: 1 << 20,
 		},
 	}

@@ -38,8 +38,8 @@ A second run is therefore fast, and resumes an interrupted copy.
 
 Examples:
   starling bucket set jobs~one --policy lww --home
-  starling bucket copy redis-8~one jobs~one
-  starling bucket copy redis-8~one jobs~one --delete`
+  starling bucket copy redis-0~one jobs~one
+  starling bucket copy redis-0~one jobs~one --delete`
 }
 
 // copyResult is the JSON output of bucket copy.

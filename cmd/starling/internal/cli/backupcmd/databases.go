@@ -52,7 +52,6 @@ func findDatabase(settings setting.Values, name string) int {
 // renames it, because it was not a Redis database in the backup either.
 func checkDatabaseBucket(settings setting.Values, b schema.Bucket, renamed bool) error {
 	db, mode := findDatabase(settings, b.Bucket), settings["redis-mode"]
-	suffix := map[string]string{"standalone": kv.GroupAll, "cluster": kv.GroupSlot}[mode]
 	var reason string
 	switch {
 	case db < 0:
@@ -61,8 +60,8 @@ func checkDatabaseBucket(settings setting.Values, b schema.Bucket, renamed bool)
 		reason = "redis-mode=cluster has only database 0: choose another bucket with --into"
 	case renamed && b.Policy != bucket.LWW.String():
 		reason = "it keeps siblings: choose another bucket with --into"
-	case !strings.HasSuffix(b.Bucket, suffix): // buckets with these suffixes are always linearizable
-		reason = fmt.Sprintf("the nodes have redis-mode=%s: use --into %s", mode, bucket.RedisBaseName(db)+suffix)
+	case mode == "cluster" && !kv.HasSlots(b.Bucket): // buckets with this suffix are always linearizable
+		reason = "the nodes have redis-mode=cluster: use --into " + bucket.NewRedisBucket(db, mode)
 	default:
 		return nil
 	}

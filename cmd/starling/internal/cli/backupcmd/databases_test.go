@@ -10,8 +10,8 @@ import (
 
 func TestCheckDatabaseBucket(t *testing.T) {
 	for _, c := range []struct{ mode, named, bucket, policy, want string }{
-		{"standalone", "", "redis-1~slot", "lww", "--into redis-1~one"},
-		{"standalone", "", "redis-1", "lww", "--into redis-1~one"},
+		{"standalone", "", "redis-1~slot", "lww", ""},
+		{"standalone", "", "redis-1", "lww", ""},
 		{"standalone", "", "redis-1~one", "lww", ""},
 		{"standalone", "", "redis-1-old~slot", "lww", ""},
 		{"standalone", "jobs~one", "redis-1~slot", "lww", ""},

@@ -69,7 +69,7 @@ type devRunCmd struct {
 	Latency time.Duration `placeholder:"DURATION" help:"Round-trip time to add between zones and clusters, such as 80ms. At most 400ms."`
 	Load    bool          `help:"Store sample data in the bucket 'sample', and send about 20 requests per second."`
 
-	Sentinel bool `help:"Use redis-mode=standalone, and give node i the Sentinel port 8850+i."`
+	Sentinel bool `help:"Give node i the Sentinel port 8850+i."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -198,7 +198,7 @@ func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Workspace, n devcl
 	if n.Redis != "" { // The Redis port requires r + w > n. The cluster's default r and w may be too low, so set both to "quorum".
 		args = append(args, "--redis="+n.Redis, "--redis-r=quorum", "--redis-w=quorum")
 		if c.Sentinel {
-			args = append(args, "--redis-mode=standalone", "--redis-sentinel="+n.SentinelAddress())
+			args = append(args, "--redis-sentinel="+n.SentinelAddress())
 		}
 	}
 	if n.Zone != "" {

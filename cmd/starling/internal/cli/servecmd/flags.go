@@ -68,7 +68,7 @@ type defaultsFlags struct {
 
 type redisFlags struct {
 	Redis     string `placeholder:"HOST:PORT" help:"Address of the Redis port, such as 127.0.0.1:6379. Default: off."`
-	RedisMode string `enum:",standalone,cluster" default:"" help:"Act as Redis with Sentinel (standalone) or Redis Cluster (cluster)."`
+	RedisMode string `enum:"standalone,cluster" default:"standalone" help:"Act as one Redis (standalone) or as Redis Cluster (cluster)."`
 
 	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for Redis databases 0, 1 and so on. Default: the buckets above."`
 	RedisN           int      `placeholder:"NODES" help:"Replication factor for Redis clients. Default: --default-n."`
