@@ -143,15 +143,16 @@ func (r Record) Emptied(by Author) (Record, vclock.Dot) {
 
 // CarryExpiry returns next, the result of deleting values from old, with the expiry of old. That may depend on a deleted
 // value, if release 0.8 has written it or if it has postponed an explicit expiry. The items would then stay forever, or
-// expire too early. Increments that outlast their initial value keep its TTL too, unless that would end the key's items.
+// expire too early. Increments that outlast a value with its own TTL get only by.TTL, as if they had been made after the delete,
+// because an expiry of the key also ends the items that are added later.
 //
 // It adds no expiry that would cut short a remaining value, or undo an earlier expiry that has passed.
-func (by Author) CarryExpiry(old, next Record, hasItems bool) Record {
+func (by Author) CarryExpiry(old, next Record) Record {
 	explicit, end := old.findExpiries()
-	if !hasItems && end == 0 {
-		end = old.ValueEnd()
-	}
 	_, hasValue := next.Latest(0)
+	if end == 0 && !hasValue && next.Shows(0) {
+		return by.Limit(next, []Op{{Verb: VerbAdd}})
+	}
 	if end == 0 || next.End() == end || (explicit != end && (explicit != 0 || hasValue)) {
 		return next
 	}

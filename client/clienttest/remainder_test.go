@@ -96,3 +96,36 @@ func TestDeleteKeepsExpiryOfCollections(t *testing.T) {
 		}
 	}
 }
+
+// Increments can outlast a delete of their initial value. That value's TTL must not pass to the key, whose later items it would end.
+func TestDeletedValueLeavesNoTTL(t *testing.T) {
+	for _, mode := range []string{`"policy": "siblings"`, `"policy": "lww"`, `"home": true`} {
+		for _, defaultTTL := range []string{"", `, "ttl": "100h"`} {
+			c := clienttest.New(t)
+			send := func(method, path, body, context string) *httptest.ResponseRecorder {
+				w, r := httptest.NewRecorder(), httptest.NewRequestWithContext(t.Context(), method, "/v1"+path, strings.NewReader(body))
+				if context != "" {
+					r.Header.Set("X-Starling-Context", context)
+				}
+				if c.ServeHTTP(w, r); w.Code >= 300 {
+					t.Fatalf("%s %s: %d %s", method, path, w.Code, w.Body)
+				}
+				return w
+			}
+			send("PUT", "/buckets/carts", "{"+mode+defaultTTL+"}", "")
+			context := send("PUT", "/kv/carts/ida?ttl=1h", "10", "").Header().Get("X-Starling-Context")
+			send("POST", "/counter/carts/ida", `{"add": 1}`, "")
+			send("DELETE", "/kv/carts/ida", "", context)
+			for _, holder := range []string{"counter", "set"} {
+				var got struct {
+					Expires time.Time `json:"expires"`
+				}
+				err := json.Unmarshal(send("GET", "/expire/carts/ida", "", "").Body.Bytes(), &got)
+				if err != nil || got.Expires.IsZero() != (defaultTTL == "") || (defaultTTL != "" && time.Until(got.Expires) < 50*time.Hour) {
+					t.Errorf("%s%s: the %s expires at %v, want only the bucket's TTL: %v", mode, defaultTTL, holder, got.Expires, err)
+				}
+				send("POST", "/set/carts/ida", `{"add": ["tea"]}`, "")
+			}
+		}
+	}
+}

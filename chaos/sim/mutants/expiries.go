@@ -30,7 +30,7 @@ func remainderBugs() []plantedBug {
 		bySearch.plant("remainder: a delete ignores the increments", notExtended, file, " || next.Shows(0)", ""),
 		bySearch.plant("remainder: a delete always keeps the expiry", notInherited, file, "return in.left.hasItems || !in.left.isCertain", "return true || !in.left.isCertain"),
 		bySearch.plant("remainder: a value takes its TTL along", notExtended, file,
-			"return by.CarryExpiry(old, next, in.left.hasItems)", "return next"),
+			"return by.CarryExpiry(old, next)", "return next"),
 		scene.plant("remainder: the coordinator trusts its own items", notExtended, file,
 			"if !in.hasSoughtItems && in.protectsExpiry(own) && (", "if in.left.isCertain = true; false && ("),
 		byScene("TestLoneDeleteKeepsExpiry").plant("remainder: a minority finds the key empty", notExtended, file,

@@ -89,7 +89,10 @@ func (in *Request) carryExpiry(by kv.Author, old, next kv.Record) kv.Record {
 	if !in.left.isCertain {
 		return next
 	}
-	return by.CarryExpiry(old, next, in.left.hasItems)
+	if by.TTL = 0; !in.left.hasItems && old.Told() == 0 {
+		by.TTL = in.defaultTTL
+	}
+	return by.CarryExpiry(old, next)
 }
 
 // followMissedExpiry returns when s, the new value of a put, expires. If the key's expiry in live was set after the read whose

@@ -61,6 +61,7 @@ type Request struct {
 	// These are properties of the bucket.
 	MaxN        int // the largest n in use; it is stored in the key's record
 	maxSiblings int // the limit on siblings; 0 if the bucket sets none
+	defaultTTL  time.Duration
 	policy      bucket.Policy
 	factors     bucket.Factors
 	isLinked    bool // the bucket is linked to another cluster: see links.go
@@ -80,7 +81,7 @@ type Request struct {
 func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Request {
 	in := Request{
 		Put: r.Put, MaxN: max(pl.N, pl.MaxN), fallbackFor: r.FallbackFor, Fresh: r.Fresh || r.Put.WriteID.IsZero(),
-		policy: b.Policy(), maxSiblings: b.MaxSiblings, factors: b.Factors, order: leaderless{},
+		policy: b.Policy(), maxSiblings: b.MaxSiblings, defaultTTL: b.TTL, factors: b.Factors, order: leaderless{},
 	}
 	if r.Clock != 0 {
 		in.forwardedAt = r.Clock.Time()

@@ -69,9 +69,12 @@ func (s *search) checkDelete(h *history) {
 	listData := func(r replica, at time.Time) set { return s.view(r, at).shown | s.viewItems(r, at) }
 	left := listData(after, now) & listData(before, now)
 	// Only an expiry of the whole key is certain to stay without a majority, or beside another value: see docs/guarantees.md.
-	if before.own.Told() != 0 || (w.kind.hasMajority() && s.view(after, now).stored == 0) {
+	if before.own.Told() != 0 || (w.kind.hasMajority() && s.view(after, now).stored == 0 && before.own.End() != 0) {
 		extended := listData(after, later) &^ listData(before, later)
 		s.require(extended&h.listMajorityWrites(w.after) == 0, "a delete extends the life of what it leaves", h, after)
+	}
+	if a.base.own.End() == 0 && !s.hasDefaultTTL && !s.isMixed && !s.renewsKey && h.selectWrites("EFR") == 0 {
+		s.require(a.stored.own.End() == 0, "a delete turns the TTL of a value into an expiry of the key", h, a.stored)
 	}
 	shortened := left & listData(before, later) &^ listData(after, later) & h.selectWrites(valueKinds)
 	s.require(shortened&w.after == 0, "a delete makes another value expire", h, after)
