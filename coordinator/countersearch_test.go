@@ -1,7 +1,6 @@
 package coordinator
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -144,7 +143,7 @@ func (h *counterHistory) increment(at, down int, others nodeFault, id kv.WriteID
 	}
 	h.isAcked[id] = h.isAcked[id] || err == nil
 	for _, op := range done.Ops {
-		h.checkNumber("the increment", op.Number.String(), down)
+		h.checkNumber("the increment", op.Number.String(), h.hasOnlyReceipt(down)) // the write is stored, so it cannot be refused
 	}
 	return true
 }
@@ -183,19 +182,25 @@ func (h *counterHistory) readWithout(out int, fault nodeFault) bool {
 // checkReads runs every kind of read. The shortcuts come first, before the others have filled the node's cache.
 func (h *counterHistory) checkReads(n *node, where string, down int) {
 	ctx := h.w.t.Context()
-	check := func(name string, data []byte) { h.checkNumber(name+where, string(data), down) }
-	checkValues := func(name string, values []Value) {
+	check := func(name string, data []byte, err error) {
+		if err == nil {
+			h.checkNumber(name+where, string(data), false)
+		} else if !h.hasOnlyReceipt(down) || !strings.Contains(err.Error(), "would count twice") {
+			h.failf("%s%s returns %v", name, where, err)
+		}
+	}
+	checkValues := func(name string, values []Value, err error) {
 		if len(values) == 0 {
-			check(name, nil)
+			check(name, nil, err)
 		}
 		for _, v := range values {
-			check(name, v.Data)
+			check(name, v.Data, err)
 		}
 	}
 	hasMore := func(o *node) bool { return !o.currentFault().suspected && !n.record(cart).Covers(o.record(cart)) }
 	if !slices.ContainsFunc(h.w.nodes, hasMore) {
 		if got, err := n.reader.GetFromRecord(ctx, cart, bucket.Siblings, n.record(cart), 0); err == nil {
-			checkValues("a listing", got.Values)
+			checkValues("a listing", got.Values, nil)
 		}
 	}
 	batch := []*Request{{Query: Query{Key: cart}}, {Query: Query{Key: cart, Items: searchedItems[1:]}}}
@@ -203,26 +208,27 @@ func (h *counterHistory) checkReads(n *node, where string, down int) {
 	got, getErr := n.Get(ctx, Get{Key: cart})
 	page, pageErr := n.Query(ctx, Query{Key: cart, Ranges: []Range{{Kind: kv.ItemHash, Limit: 10}}})
 	members, _, scoreErr := n.ByScore(ctx, ScoreQuery{Key: cart, Scores: kv.Scores{To: 2 * initialCount, Limit: 10}})
-	if err := cmp.Or(batch[0].Err, batch[1].Err, getErr, pageErr, scoreErr); err != nil {
-		h.failf("a read%s returns %v", where, err)
-		return
+	check("a batch", batch[0].QueryResult.Own.Data, batch[0].Err)
+	checkValues("a get", got.Values, getErr)
+	var batchedField, field, score []byte
+	if batch[1].Err == nil {
+		batchedField = batch[1].QueryResult.Items[0].Data
 	}
-	check("a batch", batch[0].QueryResult.Own.Data)
-	check("a field in a batch", batch[1].QueryResult.Items[0].Data)
-	checkValues("a get", got.Values)
-	var field, score []byte
-	for _, item := range page.Pages[0].Items {
-		field = item.Data
+	for _, p := range page.Pages {
+		for _, item := range p.Items {
+			field = item.Data
+		}
 	}
 	for _, member := range members {
 		score = []byte(member.Score.String())
 	}
-	check("a page of fields", field)
-	check("a page of scores", score)
+	check("a field in a batch", batchedField, batch[1].Err)
+	check("a page of fields", field, pageErr)
+	check("a page of scores", score, scoreErr)
 }
 
 // checkNumber takes a missing counter for 0.
-func (h *counterHistory) checkNumber(source, number string, down int) {
+func (h *counterHistory) checkNumber(source, number string, mayBeHigher bool) {
 	least, most := h.base, h.base
 	for id, isAcked := range h.isAcked {
 		wasAcked, wasAttempted := h.wasAcked[id]
@@ -233,13 +239,13 @@ func (h *counterHistory) checkNumber(source, number string, down int) {
 			most++
 		}
 	}
-	if n, _ := strconv.Atoi(number); n < least || (n > most && !h.hasOnlyReceipt(down)) {
+	if n, _ := strconv.Atoi(number); n < least || (n > most && !mayBeHigher) {
 		h.failf("%s returns %q, want %d to %d", source, number, least, most)
 	}
 }
 
 // hasOnlyReceipt reports whether only the given node knows the write ID of an attempt that the others have copied. They cannot
-// cancel that attempt while the node is down.
+// cancel that attempt while the node is down, so reads may fail.
 func (h *counterHistory) hasOnlyReceipt(down int) bool {
 	if down < 0 {
 		return false

@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"errors"
 	"context"
 	"slices"
 	"testing"
@@ -62,8 +63,11 @@ func TestRetryIsCheckedOnce(t *testing.T) {
 }
 
 // listIncrements returns all increments that the sums of r list.
-func listIncrements(r kv.Record) []kv.WriteID {
-	return kv.ListRetriedIncrements(&r, time.Now().Add(time.Hour))
+func listIncrements(r kv.Record) (ids []kv.WriteID) {
+	for _, listed := range kv.ListRetriedIncrements(&r, time.Now().Add(time.Hour)) {
+		ids = append(ids, listed.ID)
+	}
+	return ids
 }
 
 // Without faults, a sum lists only its latest increment. A failed one stays until it can no longer be retried.
@@ -147,6 +151,23 @@ func TestFirstAttemptAfterCheckedRetry(t *testing.T) {
 		h.readWithout(0, isSuspected)
 		w.nodes[0].replaceDisk(stored)
 		h.readWithout(2, isSuspected)
+		h.checkNoFailure()
+	})
+}
+
+// The replicas have checked the retry before a repair brings them the first attempt. Their reads fail until its receipt is reachable.
+func TestAttemptArrivesWithoutReceipt(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		h := beginCounterHistory(w, setInitialCounts(w))
+		h.retry(1, 0, nodeFault{})
+		h.readWithout(0, isDown)
+		h.copyRecords(0, 1, false)
+		h.readWithout(0, isDown)
+		_, err := w.nodes[2].Get(w.t.Context(), Get{Key: cart})
+		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeNotReady {
+			t.Errorf("a read without the receipt returns %v, want not_ready", err)
+		}
+		h.readWithout(0, isSuspected)
 		h.checkNoFailure()
 	})
 }

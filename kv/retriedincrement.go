@@ -48,20 +48,26 @@ func FindLastRetry(r *Record) (last time.Time) {
 	return last
 }
 
-// ListRetriedIncrements returns the write IDs of the increments that r may count wrongly, unless their receipts are applied to it.
+// ListedIncrement is an attempt at an increment, which the sum of an actor includes.
+type ListedIncrement struct {
+	ID    WriteID
+	Actor vclock.Actor
+}
+
+// ListRetriedIncrements returns the increments that r may count wrongly, unless their receipts are applied to it.
 // lastRetry is the result of [FindLastRetry] for the merge of r with the other replicas' records.
-func ListRetriedIncrements(r *Record, lastRetry time.Time) (ids []WriteID) {
+func ListRetriedIncrements(r *Record, lastRetry time.Time) (listed []ListedIncrement) {
 	if lastRetry.IsZero() || r.Home != nil { // see [Record.Honour]
 		return nil
 	}
 	for i := range r.Live {
 		readList(&r.Live[i].Value, func(id WriteID) {
 			if !id.Issued().After(lastRetry) {
-				ids = append(ids, id)
+				listed = append(listed, ListedIncrement{ID: id, Actor: r.Live[i].Dot.Actor})
 			}
 		})
 	}
-	return ids
+	return listed
 }
 
 // Listing says whether an increment stays in the list of its sum.

@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // A counter may include both a retried increment and its first attempt, until the replicas have exchanged the increment's receipt.
@@ -17,7 +18,7 @@ import (
 // increments that may have been retried ([kv.ListRetriedIncrements]), and cancels the duplicates in its result.
 //
 // The check is needed even if the replies agree, and asks the other replicas too, because a repair or a later increment can copy
-// the first attempt without its receipt.
+// the first attempt without its receipt. If that receipt can only be on an unreachable replica, the read fails.
 
 // Duplicates holds the receipts that show several attempts at an increment, by the key of the counter.
 type Duplicates map[kv.Key][]kv.Record
@@ -32,19 +33,24 @@ func (d Duplicates) Cancel(counter kv.Key, r kv.Record) kv.Record {
 
 // RetriedIncrements lists increments that may have been retried, all under one key.
 type RetriedIncrements struct {
-	receipts []kv.Key
-	n        int // the largest replication factor of their counters
+	key    kv.Key
+	actors map[kv.Key][]vclock.Actor // by the key of an increment's receipt, the actors whose sums include an attempt
+	n      int                       // the largest replication factor of their counters
 }
 
 // Add adds the result of [kv.ListRetriedIncrements] for the record r of a counter.
 func (ri *RetriedIncrements) Add(counter kv.Key, r *kv.Record, lastRetry time.Time) {
-	for _, id := range kv.ListRetriedIncrements(r, lastRetry) {
-		ri.receipts, ri.n = append(ri.receipts, counter.Receipt(id)), max(ri.n, int(r.NMax))
+	for _, listed := range kv.ListRetriedIncrements(r, lastRetry) {
+		if ri.actors == nil {
+			ri.key, ri.actors = counter.Own(), make(map[kv.Key][]vclock.Actor)
+		}
+		receipt := counter.Receipt(listed.ID)
+		ri.actors[receipt], ri.n = append(ri.actors[receipt], listed.Actor), max(ri.n, int(r.NMax))
 	}
 }
 
 // IsEmpty reports whether no retry has been added.
-func (ri *RetriedIncrements) IsEmpty() bool { return len(ri.receipts) == 0 }
+func (ri *RetriedIncrements) IsEmpty() bool { return len(ri.actors) == 0 }
 
 // listRetries returns the retried increments in all counters of the replies. ranges are those of the query.
 func (res *Result) listRetries(key kv.Key, ranges []message.Range) (ri RetriedIncrements) {
@@ -87,8 +93,12 @@ func (res *Result) visitItems(ranges []message.Range, visit func(message.Item, *
 // MayHaveDuplicates reports whether a result without ranges may count an increment twice. A shortcut must then leave the key to
 // [Reader.Get] or [Reader.Query].
 func (rd *Reader) MayHaveDuplicates(key kv.Key, found *Result) bool {
-	ri := found.listRetries(key, nil)
-	return slices.ContainsFunc(ri.receipts, func(receipt kv.Key) bool { return !rd.retries.lookUp(receipt).isSettled })
+	for receipt := range found.listRetries(key, nil).actors {
+		if !rd.retries.lookUp(receipt).isSettled {
+			return true
+		}
+	}
+	return false
 }
 
 // IsRetrySettled reports whether this node knows that no replica has or will have a duplicate of an increment.
@@ -118,9 +128,9 @@ func (rd *Reader) cancelDuplicates(ctx context.Context, found *Result) (err erro
 
 // FindDuplicates fetches the receipts of retried increments from all reachable replicas, unless it has already found that they have no
 // duplicates. source is the read that has contributed to the counters. If one of its replicas does not reply, the error is
-// [message.ErrReadAgain], and the result may be incomplete.
+// [message.ErrReadAgain]. After an error, the result may be incomplete.
 func (rd *Reader) FindDuplicates(ctx context.Context, ri RetriedIncrements, source *Result) (Duplicates, error) {
-	key := ri.receipts[0].Own()
+	key := ri.key
 	p, err := quorum.NewPlan(source.Plan.View, key, max(ri.n, source.Plan.N))
 	if err != nil {
 		return nil, err
@@ -131,8 +141,8 @@ func (rd *Reader) FindDuplicates(ctx context.Context, ri RetriedIncrements, sour
 		return !source.hasAnyReplyFrom(id) && (!isUp || slices.Contains(silent, id) || p.IsMarkedDown(id))
 	})
 	p.Groups = [][]kv.NodeID{reachable}
-	duplicates := make(Duplicates)
-	for items := range slices.Chunk(rd.retries.listUnchecked(ri.receipts, reachable), message.MaxOps) {
+	duplicates, refusal := make(Duplicates), error(nil)
+	for items := range slices.Chunk(rd.retries.listUnchecked(ri.actors, reachable), message.MaxOps) {
 		askedAt := rd.pool.Clock.Day()
 		found, err := rd.Collect(ctx, p, newReceiptRequest(key, items, source))
 		if err != nil {
@@ -140,22 +150,48 @@ func (rd *Reader) FindDuplicates(ctx context.Context, ri RetriedIncrements, sour
 		}
 		for i, item := range items {
 			receipt, name := found.RecordAt(i+1), item.Of(key)
-			counter, id, _ := name.Received()
-			if len(receipt.Merged.Increments()) < 2 {
-				rd.retries.store(name, evaluateReplies(owners, receipt.Replies, askedAt.Sub(id.Issued())))
-				continue
+			if lacksAttempt(receipt.Merged.Increments(), ri.actors[name]) && !found.hasRepliesFrom(owners) {
+				refusal = errAttemptUnconfirmed
 			}
-			duplicates[counter] = append(duplicates[counter], receipt.Merged)
-			rd.retries.store(name, retryCheck{})
-			if detectStaleReplicas(ctx, &receipt) {
-				rd.pool.Repairs.ReportStale(ctx, name, p.N)
+			if rd.checkReceipt(ctx, name, &receipt, owners, askedAt) {
+				counter, _, _ := name.Received()
+				duplicates[counter] = append(duplicates[counter], receipt.Merged)
 			}
 		}
 		if slices.ContainsFunc(reachable, func(id kv.NodeID) bool { return source.hasAnyReplyFrom(id) && !found.hasAnyReplyFrom(id) }) {
 			return duplicates, errors.Join(message.ErrReadAgain, errReceiptsMissing)
 		}
 	}
-	return duplicates, nil
+	return duplicates, refusal
+}
+
+// checkReceipt caches what the replicas' copies of a receipt prove, and reports whether they show a duplicate.
+func (rd *Reader) checkReceipt(ctx context.Context, name kv.Key, receipt *Result, owners []kv.NodeID, askedAt time.Time) bool {
+	if attempts := receipt.Merged.Increments(); len(attempts) < 2 {
+		_, id, _ := name.Received()
+		check := evaluateReplies(owners, receipt.Replies, askedAt.Sub(id.Issued()))
+		check.attempts = attempts
+		rd.retries.store(name, check)
+		return false
+	}
+	rd.retries.store(name, retryCheck{})
+	if detectStaleReplicas(ctx, receipt) {
+		rd.pool.Repairs.ReportStale(ctx, name, receipt.Plan.N)
+	}
+	return true
+}
+
+// lacksAttempt reports whether a receipt has attempts, but none from one of the given actors. An empty receipt proves nothing, because
+// garbage collection may have removed it after it had canceled the duplicates.
+func lacksAttempt(attempts []kv.Increment, actors []vclock.Actor) bool {
+	return len(attempts) > 0 && slices.ContainsFunc(actors, func(actor vclock.Actor) bool {
+		return !slices.ContainsFunc(attempts, func(i kv.Increment) bool { return i.Dot.Actor == actor })
+	})
+}
+
+var errAttemptUnconfirmed = &kv.Error{
+	Code: kv.CodeNotReady, RetryAfter: time.Second,
+	Message: "a retried increment would count twice while a replica is unreachable: start that node, or read with r=1 to accept that",
 }
 
 var errReceiptsMissing = &kv.Error{
@@ -177,6 +213,10 @@ func newReceiptRequest(key kv.Key, receipts []message.Item, source *Result) Requ
 		return max(fanout.RescueDelay(ctx, 2*roundTrip)/2, 2*slowest)
 	}
 	return q
+}
+
+func (res *Result) hasRepliesFrom(nodes []kv.NodeID) bool {
+	return !slices.ContainsFunc(nodes, func(id kv.NodeID) bool { return !res.hasAnyReplyFrom(id) })
 }
 
 // hasAnyReplyFrom is [Result.HasReplyFrom], but includes a replica that is not in sync, whose record is merged too.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // retryCheck is the result of reading the receipt of a retried increment, if that showed no duplicate.
@@ -16,7 +17,8 @@ type retryCheck struct {
 	// cleared are the replicas that have the receipt, or refuse its ID as too old. If one of them applies another attempt, or
 	// receives one from its coordinator, it cancels the duplicate in the same transaction.
 	cleared   []kv.NodeID
-	isSettled bool // all replicas are cleared
+	isSettled bool           // all replicas are cleared
+	attempts  []kv.Increment // the one attempt that the receipt shows, or none
 }
 
 // evaluateReplies returns what the replicas' copies of a receipt prove, given that together they have at most one attempt. age is
@@ -42,7 +44,7 @@ type retryChecks struct {
 	recent, older map[receiptHash]retryCheck
 }
 
-// maxRetryChecks limits each of the two generations of [retryChecks] to about 2 MiB.
+// maxRetryChecks limits each of the two generations of [retryChecks] to about 3 MiB.
 const maxRetryChecks = 1 << 14
 
 // receiptHash identifies a receipt without keeping the names of its key and item.
@@ -78,13 +80,14 @@ func (rc *retryChecks) store(receipt kv.Key, c retryCheck) {
 	rc.recent[hash] = c
 }
 
-// listUnchecked returns the receipts for which one of the given nodes is not cleared, each once.
-func (rc *retryChecks) listUnchecked(receipts []kv.Key, nodes []kv.NodeID) (items []message.Item) {
-	for _, receipt := range receipts {
-		if !rc.lookUp(receipt).clears(nodes) {
+// listUnchecked returns the receipts for which one of the given nodes is not cleared, or whose check has not seen an attempt of
+// each of their actors.
+func (rc *retryChecks) listUnchecked(receipts map[kv.Key][]vclock.Actor, nodes []kv.NodeID) (items []message.Item) {
+	for receipt, actors := range receipts {
+		if c := rc.lookUp(receipt); !c.clears(nodes) || (!c.isSettled && lacksAttempt(c.attempts, actors)) {
 			items = append(items, message.Item{Kind: receipt.Kind, Name: receipt.Item})
 		}
 	}
 	slices.SortFunc(items, func(a, b message.Item) int { return strings.Compare(a.Name, b.Name) })
-	return slices.Compact(items)
+	return items
 }

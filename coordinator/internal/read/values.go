@@ -164,7 +164,7 @@ func (vr *valueReader) readLocal(i int) {
 		return
 	}
 	retried := kv.ListRetriedIncrements(&record, kv.FindLastRetry(&record))
-	if slices.ContainsFunc(retried, func(id kv.WriteID) bool { return !vr.rd.IsRetrySettled(key, id) }) {
+	if slices.ContainsFunc(retried, func(i kv.ListedIncrement) bool { return !vr.rd.IsRetrySettled(key, i.ID) }) {
 		return
 	}
 	others := vr.options.R.Of(len(owners)) - 1
