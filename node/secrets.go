@@ -14,6 +14,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/auth/secretfile"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/kv"
@@ -117,7 +118,7 @@ func (f secretFile) reload(path string) secretFile {
 	if info, err := os.Stat(path); path == "" || err == nil && !info.Mode().IsRegular() {
 		return f
 	}
-	text, err := secret.ReadFile(path)
+	text, err := secretfile.Read(path)
 	listed := f.listed
 	if err == nil {
 		listed, err = secret.Parse(text)

@@ -41,6 +41,7 @@ var layers = []layer{
 	{path: "internal/netio/listener", rank: 10},
 	{path: "internal/netio/delay", rank: 10},
 	{path: "internal/auth/bearer", rank: 0},
+	{path: "internal/auth/secretfile", rank: 0},
 
 	{path: "internal/base/budget", rank: 10},
 	{path: "internal/tablesync", rank: 10, pure: true},

@@ -71,7 +71,7 @@ function loginForm() {
     h('p', {}, 'Run ', h('code', {}, 'starling console --secret-file FILE'), ' on a machine that has the cluster secret, or enter an access token here. The token is stored only in this tab.'),
     h('div', { 'data-keep': true }, h('label', {}, 'Access token ', h('input', { name: 'token', type: 'password', autocomplete: 'off', required: true }))),
     !window.isSecureContext && h('div', { 'data-keep': true },
-      h('p', { class: 'notice bad' }, 'This page uses plain HTTP, so anyone on the network could read the token. Open it with HTTPS, or use starling console.'),
+      h('p', { class: 'notice bad' }, 'This page uses plain HTTP, so anyone on the network could read the token. Open it with HTTPS, or use ', h('code', {}, 'starling console'), '.'),
       h('label', {}, h('input', { name: 'unencrypted', type: 'checkbox', required: true }), ' Send the token unencrypted')),
     h('div', { class: 'buttons' }, h('button', { class: 'main' }, 'Sign in')));
 }

@@ -17,6 +17,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/bearer"
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/auth/secretfile"
 )
 
 // The URL prefixes that a Caller can use.
@@ -279,7 +280,7 @@ func ReadSecrets(path, variable string) (secret.Set, error) {
 		if variable != "" {
 			return nil, Usagef("--secret-file and %s are both given: keep one", SecretVariable)
 		}
-		content, err := secret.ReadFile(path)
+		content, err := secretfile.Read(path)
 		if err != nil {
 			return nil, Usagef("--secret-file: %w", err)
 		}

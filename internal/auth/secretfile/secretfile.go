@@ -1,4 +1,5 @@
-package secret
+// Package secretfile reads the file with the cluster secret, for nodes and commands alike.
+package secretfile
 
 import (
 	"fmt"
@@ -6,9 +7,9 @@ import (
 	"os"
 )
 
-// ReadFile returns the text of a secret file. It refuses a file that every user can read or change, because the secret makes its
+// Read returns the text of a secret file. It refuses a file that every user can read or change, because the secret makes its
 // holder an admin. A pipe is exempt.
-func ReadFile(path string) (string, error) {
+func Read(path string) (string, error) {
 	f, err := os.Open(path)
 	if err != nil {
 		return "", err
