@@ -335,12 +335,13 @@ func (l *conflictLoad) raceLocks() map[string][]string {
 }
 
 // replaceRareValues overwrites and deletes large values that only one replica holds. They have n=1, so no repair can copy them first.
-// They have a bucket of their own, because every key of that bucket then depends on its first replica.
+// They have a bucket of their own, because every key of that bucket then depends on its first replica. Their writes are sloppy, so
+// that they keep their n even before all nodes know of it.
 func (l *conflictLoad) replaceRareValues() {
 	for _, node := range l.nodes {
-		overwritten, deleted := l.makePath("/kv/rare", "put-"+node.Name), l.makePath("/kv/rare", "delete-"+node.Name)
-		l.mustSend(node, "PUT "+overwritten+"?n=1", largeText)
-		l.mustSend(node, "PUT "+deleted+"?n=1", largeText)
+		overwritten, deleted := l.makePath("/kv/rare", "rare-put-"+node.Name), l.makePath("/kv/rare", "rare-delete-"+node.Name)
+		l.mustSend(node, "PUT "+overwritten+"?n=1&sloppy=true", largeText)
+		l.mustSend(node, "PUT "+deleted+"?n=1&sloppy=true", largeText)
 		l.mustSend(node, "PUT "+overwritten+"?overwrite=true&w=all", "new")
 		l.mustSend(node, "DELETE "+deleted+"?overwrite=true&w=all", "")
 		l.expect(overwritten, "new")
@@ -382,9 +383,13 @@ const (
 	flagMarkerMask   = 0x666c_6167_6765_6421 // turns an actor into the actor of its flags
 )
 
-// listActors returns the actors in the version vector of a key in the bucket shop.
+// listActors returns the actors in the version vector of a key in the bucket shop, or in rare if its name begins with that.
 func (l *conflictLoad) listActors(key string) (actors []uint64) {
-	for _, dot := range l.dumpRecords(l.nodes[0])["shop/"+l.prefix+key].Clock {
+	bucket := "shop/"
+	if strings.HasPrefix(key, "rare-") {
+		bucket = "rare/"
+	}
+	for _, dot := range l.dumpRecords(l.nodes[0])[bucket+l.prefix+key].Clock {
 		actor, err := strconv.ParseUint(dot.Actor, 16, 64)
 		if err != nil {
 			l.T.Fatal(err)

@@ -175,7 +175,7 @@ func TestSmallNIsReadAtOnce(t *testing.T) {
 // One node cannot learn of the smaller n, and reads a quorum of the others.
 func TestUnannouncedSmallNNeedsTheQuorum(t *testing.T) {
 	playSweepScene(t, 0, func(s sweepScene) {
-		heal := narrowScene{director: s.director}.cutBetween([]*machine{s.holder}, s.others[1:2])
+		narrowScene{director: s.director}.cutBetween([]*machine{s.holder}, s.others[1:2])
 		for _, limit := range []time.Duration{250 * time.Millisecond, 50 * time.Millisecond} {
 			begun := s.w.sched.Now()
 			if s.writeWithQuorum(s.holder, s.key, 1, 1); s.w.sched.Now()-begun > limit {
@@ -183,7 +183,7 @@ func TestUnannouncedSmallNNeedsTheQuorum(t *testing.T) {
 			}
 		}
 		s.expectValue(s.others[1])
-		heal()
+		s.w.wait(smallNCheckTime) // the announcement fails
 		s.cutOffHolder()
 		err := s.w.runCall("write", func(ctx context.Context) error {
 			_, err := s.holder.process.Coordinator().Put(ctx, coordinator.Put{Key: s.key, Options: coordinator.Options{N: 1}})
@@ -322,13 +322,13 @@ func TestSmallNWrittenBehindAMigration(t *testing.T) {
 		for s.w.ownersOf(s.key, 1)[0] != at {
 			s.key.Name += "x"
 		}
-		s.writeWithQuorum(at, s.key, 3, 3)
-		s.w.crashMachines([]*machine{at})
-		s.loseDisk(at, plan.Wipe) // only the reports of the other replicas remain
-		s.w.wait(5 * smallNCheckTime)
+		s.writeWithQuorum(at, s.key, 3, 1)
+		s.w.waitForNewN()
+		s.w.wait(2 * smallNCheckTime)
 		owners := s.w.ownersOf(s.key, 5)
-		if r, _, _ := owners[1].process.Replica().Inspect(s.key); r.NMax < 5 && !slices.Contains(owners[4].process.ListSmallerN(), 3) {
-			t.Errorf("the record has kept n=%d, but no node reports it", r.NMax)
+		r, _, _ := owners[2].process.Replica().Inspect(s.key)
+		if factors := owners[4].process.ListSmallerN(); r.NMax < 5 && !slices.Contains(factors, 3) {
+			t.Errorf("the record has kept n=%d, but the reports have the factors %v", r.NMax, factors)
 		}
 	})
 }

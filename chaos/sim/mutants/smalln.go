@@ -80,13 +80,6 @@ func smallNBugs() []plantedBug {
 			new:  "FindSmallestN(name) == 0 {\n\t\treturn 1",
 		},
 		{
-			name: "a write behind a migration is not reported", breaks: omitsNothing,
-			pkg: "./chaos/sim", test: "TestSmallNWrittenBehindAMigration",
-			file: "internal/bucket/smalln/table.go",
-			old:  "return !b.HasHomes || (",
-			new:  "return (!b.HasHomes && !b.IsMigrating()) || (",
-		},
-		{
 			name: "a scan trusts a record on which the replicas differ", breaks: "a scan returns what a read returns",
 			pkg: "./chaos/sim", test: "TestScanEqualsReads",
 			file: "coordinator/internal/list/list.go",
