@@ -137,7 +137,7 @@ func (lostBatches) PublishBatches(context.Context, []redis.Batch) {}
 // once. The test covers two cases: the first attempt has delivered the message, or has failed to.
 func TestMessagesOfRetriedScript(t *testing.T) {
 	t.Parallel()
-	nodes := startSlotDatabase(t, 3)
+	nodes := startSlotDatabase(t)
 	nodes[1].runner.Connect(redis.NewHub(), lostBatches{}, nil)
 	nodes[0].redis.Procedures = duplicatingPrograms{nodes[0].Coordinator()}
 	runRedis(t, nodes[2], "SET first 1")
@@ -205,7 +205,7 @@ func lastReplyLine(t *testing.T, n *Node, commands string, lines int) (last stri
 // nothing until it has received the source, and the client does not notice.
 func TestScriptsTravelBySHA(t *testing.T) {
 	t.Parallel()
-	nodes := startSlotDatabase(t, 3)
+	nodes := startSlotDatabase(t)
 	sender, home := nodes[0], nodes[1]
 	runRedis(t, sender, "SET first x")
 	key, padding := listHomedAt(t, home), strings.Repeat(" ", 200_000)

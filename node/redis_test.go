@@ -29,10 +29,10 @@ func startRedis(t *testing.T, k int) []*Node {
 	return startModes(t, make([]redisport.Mode, k)...)
 }
 
-// startSlotDatabase is like startRedis, but database 0 has a bucket whose keys are spread over all nodes.
-func startSlotDatabase(t *testing.T, k int) []*Node {
+// startSlotDatabase starts three nodes, whose database 0 has a bucket whose keys are spread over all nodes.
+func startSlotDatabase(t *testing.T) []*Node {
 	t.Helper()
-	nodes := startRedis(t, k)
+	nodes := startRedis(t, 3)
 	createSlotDatabase(t, nodes[0])
 	return nodes
 }
@@ -252,7 +252,7 @@ func listHomedAt(t *testing.T, n *Node) string {
 // Blocked clients are served in order of arrival, whichever node they are connected to.
 func TestBlockedClientsAreServedInOrder(t *testing.T) {
 	t.Parallel()
-	nodes := startSlotDatabase(t, 3)
+	nodes := startSlotDatabase(t)
 	runRedis(t, nodes[0], "RPUSH first x")
 	list := listHomedAt(t, nodes[1])
 	first, second, third := blockOnList(t, nodes[0], list), blockOnList(t, nodes[1], list), blockOnList(t, nodes[2], list)
@@ -267,7 +267,7 @@ func TestBlockedClientsAreServedInOrder(t *testing.T) {
 // A blocked client that has disconnected does not consume an element.
 func TestDisconnectedClientConsumesNothing(t *testing.T) {
 	t.Parallel()
-	nodes := startSlotDatabase(t, 3)
+	nodes := startSlotDatabase(t)
 	runRedis(t, nodes[0], "RPUSH first x")
 	list := listHomedAt(t, nodes[1])
 	blockOnList(t, nodes[0], list).Close()
@@ -313,7 +313,7 @@ func popAvailable(t *testing.T, n *Node, list string) string {
 // takes over, and again when the first node returns.
 func TestBlockedClientsSurviveFailover(t *testing.T) {
 	t.Parallel()
-	nodes := startSlotDatabase(t, 3)
+	nodes := startSlotDatabase(t)
 	runRedis(t, nodes[0], "RPUSH first x")
 	home := nodes[1]
 	list := listHomedAt(t, home)
@@ -355,7 +355,7 @@ func (unansweredCalls) Wake(kv.NodeID, uint64, func(error)) {}
 // that should wake blocked clients are lost.
 func TestBlockingPopWithoutCalls(t *testing.T) {
 	t.Parallel()
-	nodes := startSlotDatabase(t, 3)
+	nodes := startSlotDatabase(t)
 	home := nodes[1]
 	home.waits.Connect(unansweredCalls{home.RedisHomes()})
 	runRedis(t, nodes[0], "RPUSH first x")

@@ -361,24 +361,31 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 		return nil
 	}
 	return c.withAdmission(func() error {
-		switch {
-		case homeKey.Bucket != c.client.bucket:
-			return proto.Error("TRYAGAIN nothing was done, because another node has just created the database in a different bucket")
-		case !c.HasHomes() && w == nil && c.countDataCommands(calls) == 1:
-			c.execHere(calls)
-			return nil
-		case !c.HasHomes():
-			return c.client.noHomesError("transactions need")
-		case size > executor.MaxValueBytes:
+		if size > executor.MaxValueBytes {
 			return errNotAtomic
+		}
+		if !c.HasHomes() {
+			return c.execWithoutHomes(calls, w)
 		}
 		return c.execAtHome(calls, homeKey, args)
 	})
 }
 
+// execWithoutHomes runs a transaction in a database that is not linearizable, unless it needs more atomicity than one command.
+func (c *call) execWithoutHomes(calls []call, w *watchSet) error {
+	if w != nil || c.countDataCommands(calls) > 1 {
+		return c.client.noHomesError("transactions need")
+	}
+	c.execHere(calls)
+	return nil
+}
+
 // execAtHome sends an encoded transaction to its keys' home (the replica that orders their writes), and
 // writes the reply of EXEC. Commands that were not sent get their reply on this node.
 func (c *call) execAtHome(calls []call, key kv.Key, args [][]byte) error {
+	if key.Bucket != c.client.bucket {
+		return proto.Error("TRYAGAIN nothing was done, because another node has just created the database in a different bucket")
+	}
 	reply, err := c.RunAtHome(key, args...)
 	if command.IsTooLarge(err) {
 		return errNotAtomic

@@ -100,13 +100,13 @@ func (v Values) findBucket(db int, t bucket.Table) string {
 	if names := strings.Split(list, ","); list != "" && db < len(names) {
 		return names[db]
 	}
-	if !hasPort || list != "" || db >= DefaultDatabases || (db > 0 && v["redis-mode"] == "cluster") {
+	if !hasPort || list != "" || db >= DefaultDatabases || (db > 0 && v[redisMode] == "cluster") {
 		return ""
 	}
 	if name := bucket.RedisBucket(db, t.Has); t.Has(name) {
 		return name
 	}
-	return bucket.NewRedisBucket(db, v["redis-mode"])
+	return bucket.NewRedisBucket(db, v[redisMode])
 }
 
 // FindIgnored returns the fixed settings that were edited without effect. A configured value may also differ from the actual

@@ -42,7 +42,10 @@ const (
 	lostWrites   = "a power failure may lose the writes through some nodes"
 )
 
-const defaultN = "default-n"
+const (
+	defaultN  = "default-n"
+	redisMode = "redis-mode"
+)
 
 // All lists every setting of starling serve.
 var All = append([]Declaration{
@@ -52,7 +55,7 @@ var All = append([]Declaration{
 	{Name: "durability", Scope: Shared, Risk: lostWrites},
 	{Name: "max-value", Scope: Shared, Risk: "only some nodes accept large values"},
 	{Name: "reap-after", Scope: Shared, Risk: "change feed clients may have to start over early"},
-	{Name: "redis-mode", Scope: Shared, Risk: "Redis clients cannot fail over to every node"},
+	{Name: redisMode, Scope: Shared, Risk: "Redis clients cannot fail over to every node"},
 	{Name: "redis-buckets", Scope: Shared, Risk: "Redis clients may not find their keys on every node"},
 	{Name: "redis-sentinel-name", Scope: Shared, Risk: "Sentinel clients cannot use every node"},
 	{Name: "redis-n", Scope: Shared, Risk: missedWrites, DefaultsTo: defaultN},
@@ -111,7 +114,7 @@ type Values map[string]string
 // Lookup returns the value of a setting, and reports whether the setting applies. Release 0.8 reports an unset redis-mode as empty.
 // That counts as standalone, which the same configuration selects in this release.
 func (v Values) Lookup(name string) (value string, ok bool) {
-	if value, ok = v[name]; ok && name == "redis-mode" {
+	if value, ok = v[name]; ok && name == redisMode {
 		value = cmp.Or(value, "standalone")
 	}
 	return value, ok

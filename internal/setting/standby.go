@@ -32,7 +32,7 @@ func CompareWithPrimary(own, primary Values) (flags string, hidesData bool) {
 		}
 		all = append(all, "--"+d.Name+"="+want)
 		switch d.Name {
-		case "redis-mode", "redis-buckets":
+		case redisMode, "redis-buckets":
 			hidesData = true
 		case defaultN, "redis-n": // a smaller n is safe, because all replicas of a standby have every record
 			ownN, _ := strconv.Atoi(have)

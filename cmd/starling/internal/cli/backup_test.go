@@ -94,11 +94,11 @@ func startBackupNodes(t *testing.T, count int, repairs node.RepairOptions, chang
 }
 
 // createSlotDatabase gives database 0 the key groups of cluster mode, unless it already has a bucket.
-func (c *backupCluster) createSlotDatabase(context.Context, *redis.Conn) error {
+func (c *backupCluster) createSlotDatabase(ctx context.Context, _ *redis.Conn) error {
 	if table := c.nodes[0].Buckets(); table.Has(bucket.RedisBucket(0, table.Has)) {
 		return nil
 	}
-	_, err := c.nodes[0].BucketAdmin().Put(c.t.Context(), "redis-0~slot", bucket.Change{Policy: bucket.LWW, Home: true})
+	_, err := c.nodes[0].BucketAdmin().Put(ctx, "redis-0~slot", bucket.Change{Policy: bucket.LWW, Home: true})
 	return err
 }
 

@@ -13,13 +13,12 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/node"
-	"github.com/starling-kv/starling/node/resp"
 )
 
-func startRedisNode(t *testing.T, mode resp.Mode) *backupCluster {
+func startRedisNode(t *testing.T) *backupCluster {
 	t.Helper()
 	return startBackupNodes(t, 1, node.RepairOptions{}, func(c *node.Config) {
-		c.Redis.Mode, c.Defaults.N = mode, 1
+		c.Defaults.N = 1
 	})
 }
 
@@ -28,7 +27,7 @@ var databaseRemedy = regexp.MustCompile(`starling (bucket set .*) \(changing the
 func TestUnusableDatabaseIsReported(t *testing.T) {
 	t.Parallel()
 	for _, flags := range []string{"--ttl=1h", "--policy=lww", "--w=local_quorum"} {
-		c := startRedisNode(t, resp.StandaloneMode)
+		c := startRedisNode(t)
 		r := c.try("bucket", "set", "redis-8~one", flags)
 		remedy := databaseRemedy.FindStringSubmatch(r.err)
 		if r.code != 0 || remedy == nil {
@@ -52,7 +51,7 @@ func TestUnusableDatabaseIsReported(t *testing.T) {
 // The manual's commands make a database with several key groups one group, and its clients need not reconnect.
 func TestMoveDatabaseToOneGroup(t *testing.T) {
 	t.Parallel()
-	c := startRedisNode(t, resp.StandaloneMode)
+	c := startRedisNode(t)
 	c.do("SET", "a", "1")
 	c.do("SET", "b", "2")
 	if err := c.redis[0].MGet(t.Context(), "a", "b").Err(); !strings.HasPrefix(fmt.Sprint(err), "CROSSSLOT") {
@@ -76,7 +75,7 @@ func (h writeHook) Write(p []byte) (int, error) {
 
 func TestUnknownSlotBucketIsReportedAndRetried(t *testing.T) {
 	t.Parallel()
-	c := startRedisNode(t, resp.StandaloneMode)
+	c := startRedisNode(t)
 	c.run("bucket", "set", "jobs~one", "--policy=lww", "--home")
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -95,7 +94,7 @@ func TestUnknownSlotBucketIsReportedAndRetried(t *testing.T) {
 
 func TestRemediesForWrongNames(t *testing.T) {
 	t.Parallel()
-	c := startRedisNode(t, resp.StandaloneMode)
+	c := startRedisNode(t)
 	c.do("SET", "k", "v")
 	c.run("bucket", "set", "redis-1~one", "--policy=lww", "--home")
 	c.run("backup", "create", c.repository)
