@@ -1,8 +1,8 @@
 package coordinator
 
 import (
-	"errors"
 	"context"
+	"errors"
 	"slices"
 	"testing"
 	"time"
