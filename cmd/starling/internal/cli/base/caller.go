@@ -150,11 +150,10 @@ func (r ClusterFlags) loadCredentials(env *Env) (token string, known secret.Set,
 		}
 		return known.Admins().Token(), known, nil
 	case r.TokenFile == "":
-		token = strings.TrimSpace(env.Getenv(TokenVariable))
-		if file := env.Getenv(secretFileVariable); token == "" && file != "" {
-			return loadSecretFromEnvFile(env, file)
+		if token = strings.TrimSpace(env.Getenv(TokenVariable)); token != "" {
+			return token, nil, nil
 		}
-		return token, nil, nil
+		return loadSecretFromEnv(env)
 	}
 	text, err := ReadTextFile(r.TokenFile)
 	if err != nil {
@@ -167,10 +166,17 @@ func (r ClusterFlags) loadCredentials(env *Env) (token string, known secret.Set,
 	return words[0], nil, nil
 }
 
-// loadSecretFromEnvFile reads the secret file that STARLING_SECRET_FILE names. An unreadable file causes only
-// a warning, because the variable may have been set for a node that runs as another user.
-func loadSecretFromEnvFile(env *Env, file string) (token string, known secret.Set, err error) {
-	known, err = ReadSecrets(file, "")
+// loadSecretFromEnv reads the secret file that STARLING_SECRET_FILE names, or else STARLING_SECRET, as in a node's container. An
+// unreadable file causes only a warning, because the variable may have been set for a node that runs as another user.
+func loadSecretFromEnv(env *Env) (token string, known secret.Set, err error) {
+	switch file, text := env.Getenv(secretFileVariable), env.Getenv(SecretVariable); {
+	case file != "":
+		known, err = ReadSecrets(file, "")
+	case text != "":
+		known, err = ReadSecrets("", text)
+	default:
+		return "", nil, nil
+	}
 	if unread, ok := errors.AsType[*fs.PathError](err); ok {
 		Printf(env.Stderr, "starling: warning: continuing without the secret file in %s: %v\n", secretFileVariable, unread)
 		return "", nil, nil

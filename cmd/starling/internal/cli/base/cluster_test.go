@@ -62,6 +62,17 @@ func TestSecretFileByVariable(t *testing.T) {
 	}
 }
 
+// A command in a node's container has only the node's STARLING_SECRET.
+func TestSecretByVariable(t *testing.T) {
+	for _, shown := range []string{"", "shown"} {
+		variables := map[string]string{SecretVariable: strings.Repeat("5a", 32), TokenVariable: shown}
+		token, known, err := ClusterFlags{}.loadCredentials(&Env{Getenv: func(name string) string { return variables[name] }})
+		if err != nil || token == "" || (known != nil) != (shown == "") || (token == shown) != (shown != "") {
+			t.Errorf("with the token %q: got %q, %v", shown, token, err)
+		}
+	}
+}
+
 func TestDialAddress(t *testing.T) {
 	for listen, want := range map[string]string{
 		"0.0.0.0:8801": "192.0.2.1:8801", "[::]:8801": "192.0.2.1:8801", "127.0.0.1:8801": "127.0.0.1:8801", "n1.example:8801": "n1.example:8801",
