@@ -19,7 +19,8 @@ type Retention struct {
 	// Window is how far back every restore point is kept.
 	Window time.Duration
 	// Keep is the number of backups to keep from before the window, or in total if there is no window. Undo points do not count.
-	// As many scheduled backups stay, however many folds a follower has stored among them.
+	// As many scheduled backups stay, however many folds a follower has stored among them. Incomplete and damaged backups displace
+	// no others, but at most Keep of them stay.
 	Keep int
 }
 
@@ -40,9 +41,8 @@ func (h History) selectKept(r Retention, now time.Time) map[string]bool {
 	first, _ := h.FindPoint(start)
 	needsBase := h.selectNeededChains(start, now)
 	regular := slices.DeleteFunc(slices.Clone(h.Backups), func(b ListEntry) bool { return b.Err == nil && b.IsUndoPoint })
-	room := keepBudget{all: r.Keep, scheduled: r.Keep}
+	room := keepBudget{all: r.Keep, scheduled: r.Keep, flawed: r.Keep}
 	for i, b := range slices.Backward(regular) {
-		isScheduled := b.Err == nil && b.Chain == nil
 		b.Manifest = cmp.Or(b.Manifest, new(backup.Manifest)) // for an unreadable backup, only the time of its file is known
 		if newPoint(b, nil).Ended.After(start) {
 			kept[b.File] = true
@@ -54,17 +54,22 @@ func (h History) selectKept(r Retention, now time.Time) map[string]bool {
 		}
 		isLast := i == len(regular)-1 // with a wrong key, no backup is readable, and none is a base
 		// The base of the window stays in addition to r.Keep.
-		kept[b.File] = (isBase && r.Window > 0) || room.takeSlot(isScheduled) || isBase || isLast
+		kept[b.File] = (isBase && r.Window > 0) || room.takeSlot(b) || isBase || isLast
 	}
 	h.keepUndoPoints(kept, now)
 	return kept
 }
 
-// keepBudget holds how many more backups of any kind, and how many more scheduled ones, [Retention.Keep] retains.
-type keepBudget struct{ all, scheduled int }
+// keepBudget holds how many more backups of any kind, scheduled ones and flawed ones [Retention.Keep] retains.
+type keepBudget struct{ all, scheduled, flawed int }
 
 // takeSlot counts the next older backup, and reports whether it is retained.
-func (k *keepBudget) takeSlot(isScheduled bool) bool {
+func (k *keepBudget) takeSlot(b ListEntry) bool {
+	isScheduled := b.Err == nil && b.Chain == nil
+	if b.Err == nil && (b.IsDamaged || !b.IsComplete()) {
+		k.flawed--
+		return k.flawed >= 0 && (k.all > 0 || (isScheduled && k.scheduled > 0))
+	}
 	if k.all--; isScheduled {
 		k.scheduled--
 		return k.scheduled >= 0

@@ -1,8 +1,10 @@
 package repository
 
 import (
+	"strings"
 	"testing"
 	"time"
+	"unicode"
 
 	"github.com/starling-kv/starling/internal/backup"
 )
@@ -34,6 +36,28 @@ func TestFoldsDisplaceNoBackup(t *testing.T) {
 			}
 			if count != r.Keep {
 				t.Errorf("every %d hours, %+v: kept %d scheduled backups before the window", period, r, count)
+			}
+		}
+	}
+}
+
+// Each letter is a backup, the oldest first: complete, incomplete or damaged. The kept ones are capitals.
+func TestFlawedBackupsDisplaceNoOther(t *testing.T) {
+	now := time.Date(2027, 1, 2, 12, 0, 0, 0, time.UTC)
+	for _, want := range []string{"ccCCI", "ciCDC", "cCCidID", "iCC", "iiII"} {
+		var h History
+		for i, kind := range strings.ToLower(want) {
+			at := now.Add(time.Duration(i-len(want)) * time.Hour)
+			m := &backup.Manifest{Time: at, Ended: at}
+			if kind == 'i' {
+				m.Parts = []backup.Part{{Gap: backup.GapUnread}}
+			}
+			h.Backups = append(h.Backups, ListEntry{File: at.String(), Manifest: m, IsDamaged: kind == 'd'})
+		}
+		kept := h.selectKept(Retention{Keep: 2}, now)
+		for i, b := range h.Backups {
+			if kept[b.File] != unicode.IsUpper(rune(want[i])) {
+				t.Errorf("%s: backup %d is kept: %v", want, i, kept[b.File])
 			}
 		}
 	}

@@ -288,6 +288,10 @@ func (c *backupRestoreCmd) runRestore(ctx context.Context, env *base.Env, v *rep
 	if err := c.Print(env.Stdout, out, func(p *base.Page) { printRestoreResult(p, out, options) }); err != nil {
 		return err
 	}
+	if c.Deleted && c.isLatest() && out.RestoreResult.Restored == 0 && len(out.Failed) == 0 {
+		base.Printf(env.Stderr, "note: the latest backup or restore point may be from after the delete: "+
+			"find an earlier one with starling backup list, and choose it with --at\n")
+	}
 	return errors.Join(explainShortfall(ctx, v, options, out.RestoreResult), explainSkipped(out.Skipped))
 }
 
@@ -353,8 +357,8 @@ func (c *backupRestoreCmd) restore(
 	switch {
 	case c.DryRun, len(got.Failed) > 0, len(gaps) > 0: // after a failure, garbage collection stays suspended for the operator's next restore
 	case suspended && options.Only.Bucket != "":
-		base.Printf(env.Stderr, "note: an earlier restore has not finished, so garbage collection stays paused for a day, "+
-			"or until a whole backup is restored\n")
+		base.Printf(env.Stderr, "note: an earlier restore was interrupted or left gaps, so garbage collection stays paused "+
+			"for a day, or until a whole backup is restored\n")
 	default:
 		target.AnnounceRestore(ctx, schema.RestoreHeader{Finished: true})
 	}
