@@ -1,4 +1,4 @@
-# Every linter of golangci-lint v2.15.0 is on. One that is off, or changed, says
+# Every linter of golangci-lint v2.16.0 is on. One that is off, or changed, says
 # why beside it. A finding is silenced where it stands, by name and with a
 # reason, or not at all.
 version: "2"

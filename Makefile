@@ -11,12 +11,12 @@ DURATION ?= 1h
 QEMU ?= qemu-aarch64
 PGO ?= cmd/starling/release.pgo
 # To skip compiling GoReleaser, install this version (conda-forge has it as goreleaser) and set GORELEASER=goreleaser.
-GORELEASER ?= $(GO) run github.com/goreleaser/goreleaser/v2@v2.11.2
+GORELEASER ?= $(GO) run github.com/goreleaser/goreleaser/v2@v2.20.7
 
 GO_LDFLAGS := -s -w -buildid=
 # The trace exporter's gRPC library would otherwise link debugging pages that no port serves.
 GO_TAGS := grpcnotrace
-GOLANGCI := $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
+GOLANGCI := $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.16.0
 
 .DEFAULT_GOAL := help
 

@@ -1,8 +1,7 @@
 module example.com/rueidis-driver
 
-go 1.26.8
+go 1.27.0
 
-require (
-	github.com/redis/rueidis v1.0.80
-	golang.org/x/sys v0.50.0 // indirect
-)
+require github.com/redis/rueidis v1.0.80
+
+require golang.org/x/sys v0.51.0 // indirect
