@@ -18,8 +18,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 	"github.com/starling-kv/starling/internal/link/setup"
 )
 
@@ -79,11 +79,11 @@ func startLinkSite(t *testing.T, name string, size int, flags ...string) *linkSi
 // setLinkCut delays or cuts the connections between two clusters. It uses the nodes' dialers, because they learn each other's
 // addresses from heartbeats, and would bypass a proxy.
 func setLinkCut(east, west *linkSite, isCut bool) {
-	fault := devcluster.Fault{DelayMS: linkRoundTripMS}
+	fault := devcontrol.Fault{DelayMS: linkRoundTripMS}
 	if isCut {
 		fault.Side = 1
 	}
-	faults := make(map[string]devcluster.Fault)
+	faults := make(map[string]devcontrol.Fault)
 	for _, n := range slices.Concat(east.nodes, west.nodes) {
 		faults[n.Listen] = fault // only a peer cluster dials a client port
 	}
@@ -91,7 +91,7 @@ func setLinkCut(east, west *linkSite, isCut bool) {
 }
 
 // writeFaults replaces the network faults of both clusters, which are given by address.
-func writeFaults(east, west *linkSite, faults map[string]devcluster.Fault) {
+func writeFaults(east, west *linkSite, faults map[string]devcontrol.Fault) {
 	text, err := json.Marshal(map[string]any{"by_address": faults})
 	east.check(err)
 	east.check(os.WriteFile(east.DataDir("faults"), text, 0o600))

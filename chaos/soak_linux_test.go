@@ -19,8 +19,8 @@ import (
 	"github.com/dustin/go-humanize/english"
 	"github.com/redis/go-redis/v9/logging"
 
-	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 var (
@@ -216,9 +216,9 @@ func (s *soak) killNodes(nodes []*clustertest.Node) {
 
 // partitionNodes separates the given nodes from all others in both clusters. Clients still reach every node.
 func (s *soak) partitionNodes(minority []*clustertest.Node) {
-	faults := make(map[string]devcluster.Fault)
+	faults := make(map[string]devcontrol.Fault)
 	for _, n := range s.listNodes() {
-		var fault devcluster.Fault
+		var fault devcontrol.Fault
 		if slices.Contains(minority, n) {
 			fault.Side = 1
 		}

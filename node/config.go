@@ -18,12 +18,12 @@ import (
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/diagnostics/logqueue"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
+	"github.com/starling-kv/starling/internal/redis"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/membership"
-	"github.com/starling-kv/starling/node/resp"
 )
 
 // Config is the configuration of one node. Fields without a stated default are required.
@@ -115,7 +115,7 @@ type Config struct {
 	// Web controls requests from web browsers. By default, pages from other origins have no access.
 	Web api.Web
 	// Redis configures the Redis port. By default the node has none.
-	Redis resp.Settings
+	Redis RedisSettings
 	// Repairs sets the schedule of the background repairs.
 	Repairs RepairOptions
 	// RecordCache is the size in bytes of the cache of recently used records, which lies outside the Go heap.
@@ -156,6 +156,9 @@ type Config struct {
 
 // RepairOptions sets the schedule of anti-entropy, tombstone garbage collection and the other repairs.
 type RepairOptions = core.RepairOptions
+
+// RedisSettings configures the Redis port. Its Mode is "standalone", which is the default, or "cluster".
+type RedisSettings = redis.Settings
 
 // ConfigError describes a mistake in a configuration and how to correct it.
 type ConfigError = membership.ConfigError

@@ -16,14 +16,13 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/node/api/schema"
-	"github.com/starling-kv/starling/node/resp"
 )
 
 // startObserved starts a single node whose slow log records every request.
 func startObserved(t *testing.T) *Node {
 	t.Helper()
 	cfg := testConfig(t, 0, 1, nil)
-	cfg.Redis, cfg.SlowLogThreshold, cfg.Async, cfg.Partitions = resp.Settings{Listen: "127.0.0.1:0"}, time.Nanosecond, true, 2
+	cfg.Redis, cfg.SlowLogThreshold, cfg.Async, cfg.Partitions = RedisSettings{Listen: "127.0.0.1:0"}, time.Nanosecond, true, 2
 	n := startNode(t, cfg)
 	waitReady(t, n)
 	return n

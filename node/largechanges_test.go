@@ -16,7 +16,6 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/resp"
 )
 
 // isStalled reports whether a change has left a stalled disk's queue. That says nothing about its size, so the senders repeat it.
@@ -110,7 +109,7 @@ func checkLargestChange(t *testing.T, send changeSender, kind string, keyBytes, 
 func TestChangeAtTransactionLimit(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	t.Parallel()
-	port := resp.Settings{Listen: "127.0.0.1:0"}
+	port := RedisSettings{Listen: "127.0.0.1:0"}
 	n := startRedisPortsWithTimeout(t, 30*time.Second, port, port, port)[0]
 	if _, err := n.BucketAdmin().Put(t.Context(), "homes", bucket.Change{Policy: bucket.LWW, Home: true}); err != nil {
 		t.Fatal(err)

@@ -14,27 +14,27 @@ import (
 	client "github.com/redis/go-redis/v9"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/node/resp"
+	"github.com/starling-kv/starling/internal/redis"
 )
 
 // startModes starts a cluster with one node for each given mode.
-func startModes(t *testing.T, modes ...resp.Mode) []*Node {
+func startModes(t *testing.T, modes ...redis.Mode) []*Node {
 	t.Helper()
-	ports := make([]resp.Settings, len(modes))
+	ports := make([]RedisSettings, len(modes))
 	for i, mode := range modes {
-		ports[i] = resp.Settings{Listen: "127.0.0.1:0", Mode: mode}
+		ports[i] = RedisSettings{Listen: "127.0.0.1:0", Mode: mode}
 	}
 	return startRedisPorts(t, ports...)
 }
 
 // startRedisPorts starts a cluster with one node for each given Redis port.
-func startRedisPorts(t *testing.T, ports ...resp.Settings) []*Node {
+func startRedisPorts(t *testing.T, ports ...RedisSettings) []*Node {
 	t.Helper()
 	return startRedisPortsWithTimeout(t, 0, ports...)
 }
 
 // startRedisPortsWithTimeout is startRedisPorts with a timeout for all requests. Zero selects the default.
-func startRedisPortsWithTimeout(t *testing.T, timeout time.Duration, ports ...resp.Settings) []*Node {
+func startRedisPortsWithTimeout(t *testing.T, timeout time.Duration, ports ...RedisSettings) []*Node {
 	t.Helper()
 	nodes := make([]*Node, len(ports))
 	seeds := make([]string, 0, len(ports))
@@ -140,7 +140,7 @@ func TestTransactionIsAtomicByDefault(t *testing.T) {
 
 func TestClusterMode(t *testing.T) {
 	t.Parallel()
-	nodes := startModes(t, resp.ClusterMode, resp.ClusterMode)
+	nodes := startModes(t, redis.ClusterMode, redis.ClusterMode)
 	for _, step := range [][2]string{
 		{"MULTI; SET a 1; SET {a}b 2; EXEC", "[OK OK]"},
 		{"MULTI; SET a 3; SET b 3; EXEC", "CROSSSLOT"},
@@ -194,7 +194,7 @@ func listKeys(t *testing.T, nodes ...*Node) (sum int, failure string) {
 // count each key once.
 func TestListingAfterRollingRestart(t *testing.T) {
 	t.Parallel()
-	nodes := startModes(t, resp.ClusterMode, resp.ClusterMode, resp.ClusterMode)
+	nodes := startModes(t, redis.ClusterMode, redis.ClusterMode, redis.ClusterMode)
 	// awaitList fetches lists from a node until one has the given size, and returns the index of the node with slot 0.
 	awaitList := func(seed *Node, size int) (primary int) {
 		awaitReply(t, seed, "CLUSTER INFO", fmt.Sprint("cluster_known_nodes:", size))
@@ -239,13 +239,13 @@ func TestListingAfterRollingRestart(t *testing.T) {
 
 func TestContradictingModes(t *testing.T) {
 	t.Parallel()
-	nodes := startModes(t, resp.StandaloneMode, resp.ClusterMode)
+	nodes := startModes(t, redis.StandaloneMode, redis.ClusterMode)
 	waitFor(t, "the health check warns", func() bool { return nodes[0].redisChecks()[0].Warning })
 	awaitReply(t, nodes[0], "SET a 1", "but n2 has redis-mode=cluster")
 	awaitReply(t, nodes[0], "SELECT 1; SET a 1", "OK")
 
 	cfg := testConfig(t, 0, 2, []string{nodes[1].gossip.Address()})
-	cfg.Dir, cfg.Redis = nodes[0].cfg.Dir, resp.Settings{Listen: "127.0.0.1:0", Mode: resp.ClusterMode}
+	cfg.Dir, cfg.Redis = nodes[0].cfg.Dir, RedisSettings{Listen: "127.0.0.1:0", Mode: redis.ClusterMode}
 	if err := nodes[0].Close(); err != nil {
 		t.Fatal(err)
 	}

@@ -14,8 +14,6 @@ import (
 	"time"
 
 	client "github.com/redis/go-redis/v9"
-
-	"github.com/starling-kv/starling/node/resp"
 )
 
 func TestSentinelPortRepliesLikeRealSentinel(t *testing.T) {
@@ -26,7 +24,7 @@ func TestSentinelPortRepliesLikeRealSentinel(t *testing.T) {
 	if b, err := os.ReadFile("../internal/redis/testdata/sentinel.json"); err != nil || json.Unmarshal(b, &recorded) != nil {
 		t.Fatal("cannot read the recording:", err)
 	}
-	settings := resp.Settings{Listen: "127.0.0.1:0", SentinelListen: "127.0.0.1:0", Mode: resp.StandaloneMode}
+	settings := RedisSettings{Listen: "127.0.0.1:0", SentinelListen: "127.0.0.1:0", Mode: redis.StandaloneMode}
 	nodes := startRedisPorts(t, settings, settings, settings)
 	c := client.NewClient(&client.Options{Addr: nodes[0].listeners.sentinel.Addr().String(), Protocol: 2, ReadTimeout: time.Minute})
 	defer c.Close()
@@ -71,7 +69,7 @@ func TestAdvertisedRedisAddress(t *testing.T) {
 	} {
 		cfg := Config{
 			AdvertiseHost: "peer", advertiseIP: netip.MustParseAddr(c.advertised), advertisedPorts: map[string]string{"6379": c.mapped},
-			Redis: resp.Settings{Listen: "configured:6379", AdvertiseHost: c.override},
+			Redis: RedisSettings{Listen: "configured:6379", AdvertiseHost: c.override},
 		}
 		host, port := cfg.chooseRedisAddress(cfg.Redis.Listen, &net.TCPAddr{IP: net.ParseIP(c.bound), Port: 6379})
 		if got := fmt.Sprint(host, " ", port); got != c.want {

@@ -12,7 +12,6 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/node/api/schema"
-	"github.com/starling-kv/starling/node/resp"
 )
 
 // newBackend turns authentication on, and returns a user of the bucket b who has a new token.
@@ -161,7 +160,7 @@ func TestLastUseSurvivesRestartAndSpreads(t *testing.T) {
 
 func TestTransactionChangesItsToken(t *testing.T) {
 	t.Parallel()
-	n, grant := startModes(t, resp.StandaloneMode)[0], access.Grant{Role: access.Write}
+	n, grant := startModes(t, "standalone")[0], access.Grant{Role: access.Write}
 	db := redis.NewClient(&redis.Options{Addr: n.RedisAddress(), Password: newBackend(t, n, grant).token, ReadTimeout: time.Minute})
 	defer db.Close()
 	tx := db.TxPipeline()

@@ -19,7 +19,6 @@ import (
 	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/node/api/schema"
-	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/storage"
 )
 
@@ -95,7 +94,7 @@ func TestTraces(t *testing.T) {
 	nodes, seeds := make([]*Node, 4), make([]string, 0, 4)
 	for i := range nodes {
 		cfg := testConfig(t, i, len(nodes), seeds)
-		cfg.Redis, cfg.SlowLogThreshold, cfg.Async, cfg.Partitions = resp.Settings{Listen: "127.0.0.1:0"}, time.Nanosecond, true, 8
+		cfg.Redis, cfg.SlowLogThreshold, cfg.Async, cfg.Partitions = RedisSettings{Listen: "127.0.0.1:0"}, time.Nanosecond, true, 8
 		nodes[i] = startNode(t, cfg)
 		seeds = append(seeds, nodes[i].gossip.Address())
 	}
@@ -300,7 +299,7 @@ func (e *recordingExporter) Sample(_, tracestate []byte) func(*trace.Timeline) {
 
 func TestExporterReceivesOutcomes(t *testing.T) {
 	e, cfg := &recordingExporter{timelines: make(chan *trace.Timeline, 100)}, testConfig(t, 0, 1, nil)
-	cfg.TraceExporter, cfg.Redis = e, resp.Settings{Listen: "127.0.0.1:0"}
+	cfg.TraceExporter, cfg.Redis = e, RedisSettings{Listen: "127.0.0.1:0"}
 	n := startNode(t, cfg)
 	waitReady(t, n)
 

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -88,12 +88,12 @@ func (c *Change) Measure(ctx context.Context, p *Program) (Outcome, error) {
 // joinStep returns a step that adds a node under load, and measures until the join is complete.
 func (c *Change) joinStep(t *trial, part *ChangePart, name string, kill bool) step {
 	share := func(cfg *bench.Config) { cfg.Rate = part.Peak.Throughput * c.Share }
-	var newNode devcluster.Status
+	var newNode devcontrol.Status
 	return inSequence(
 		t.phaseStep(&part.Peak, "peak", nil),
 		t.phaseStep(&part.Before, "before", share),
 		func(ctx context.Context) error {
-			added, err := t.Cluster.sendOp(ctx, devcluster.OpAdd, "")
+			added, err := t.Cluster.sendOp(ctx, devcontrol.OpAdd, "")
 			if err == nil {
 				newNode = added[0]
 			}
@@ -127,14 +127,14 @@ func (c *Change) joinStep(t *trial, part *ChangePart, name string, kill bool) st
 }
 
 // killWhileCopying waits until the new node has fetched some records, and then kills and restarts it.
-func (c *Change) killWhileCopying(t *trial, newNode devcluster.Status) step {
+func (c *Change) killWhileCopying(t *trial, newNode devcontrol.Status) step {
 	return inSequence(
 		waitUntil(c.Patience, "the new node has not fetched any records", func(ctx context.Context) (bool, error) {
 			n, err := fetchedRecords(ctx, newNode)
 			return n > 0, err
 		}),
-		t.opStep(devcluster.OpKill, newNode.Name),
-		t.opStep(devcluster.OpRestart, newNode.Name))
+		t.opStep(devcontrol.OpKill, newNode.Name),
+		t.opStep(devcontrol.OpRestart, newNode.Name))
 }
 
 // awaitChange waits until rebalancing is complete, and records for how long the old and the new ring layout
@@ -155,14 +155,14 @@ func (c *Change) awaitChange(t *trial, part *ChangePart) step {
 }
 
 // fetchedRecords returns the number of records that a new node has requested from other nodes.
-func fetchedRecords(ctx context.Context, newNode devcluster.Status) (float64, error) {
+func fetchedRecords(ctx context.Context, newNode devcontrol.Status) (float64, error) {
 	m, err := bench.Scrape(ctx, newNode.Admin)
 	return m.Sum("starling_antientropy_streamed_records_total") + m.Sum("starling_antientropy_keys_healed_total"), err
 }
 
 // movedRatio returns the number of records that the new node fetched, divided by the number that it holds.
 // The fetched records include those that other nodes told it to pull.
-func (t *trial) movedRatio(ctx context.Context, newNode devcluster.Status) (float64, error) {
+func (t *trial) movedRatio(ctx context.Context, newNode devcontrol.Status) (float64, error) {
 	own, err := fetchedRecords(ctx, newNode)
 	if err != nil {
 		return 0, err

@@ -15,6 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 // Follow is the command that measures starling backup follow.
@@ -159,7 +160,7 @@ func writeField(key string) (path, body string) {
 
 func (t *followTrial) delayZones(delay time.Duration) step {
 	return func(ctx context.Context) error {
-		_, err := devcluster.SendDelay(ctx, t.followed.socket, "n1,n2,n3", delay)
+		_, err := devcontrol.SendDelay(ctx, t.followed.socket, "n1,n2,n3", delay)
 		return err
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/internal/base/notify"
 	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 // Program gives the experiments access to the starling binary: its command lines, its client and its progress
@@ -63,7 +64,7 @@ type Args func(devcluster.Workspace, devcluster.Node) []string
 
 // Cluster is a group of node processes.
 type Cluster struct {
-	Nodes []devcluster.Status
+	Nodes []devcontrol.Status
 
 	socket string
 	stop   func() error
@@ -115,7 +116,7 @@ func (p *Program) Start(ctx context.Context, plan devcluster.Plan, dir string, a
 	})
 	select {
 	case <-ready:
-		c.Nodes, err = c.sendOp(ctx, devcluster.OpStatus, "")
+		c.Nodes, err = c.sendOp(ctx, devcontrol.OpStatus, "")
 	case err = <-ended:
 		ended <- nil
 		err = errors.Join(err, ctx.Err())
@@ -148,8 +149,8 @@ func (c *Cluster) Endpoints() []string {
 }
 
 // sendOp sends a command to the supervisor of the nodes, and waits until it is done.
-func (c *Cluster) sendOp(ctx context.Context, op devcluster.Op, node string) ([]devcluster.Status, error) {
-	return devcluster.Send(ctx, c.socket, op, node)
+func (c *Cluster) sendOp(ctx context.Context, op devcontrol.Op, node string) ([]devcontrol.Status, error) {
+	return devcontrol.Send(ctx, c.socket, op, node)
 }
 
 // Fill writes the initial keys of a store and shows the progress.

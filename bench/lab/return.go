@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -118,14 +118,14 @@ func (c *Return) restartStep(t *trial, r *ReturnReport, load func(*bench.Config)
 	missed := c.Preload(t.link, nil)
 	missed.Keys, missed.Set, missed.Overwrites = c.Missed, returnSet, 0
 	return inSequence(
-		t.opStep(devcluster.OpKill, faultyNode),
+		t.opStep(devcontrol.OpKill, faultyNode),
 		func(ctx context.Context) error { return t.Fill(ctx, "missed by "+faultyNode, missed) },
 		inParallel(
 			t.phaseStep(&r.Return, "return", func(cfg *bench.Config) {
 				load(cfg)
 				cfg.WarmUp, cfg.Duration = 0, c.Meanwhile
 			}),
-			r.timeCatchUp(t.opStep(devcluster.OpRestart, faultyNode),
+			r.timeCatchUp(t.opStep(devcontrol.OpRestart, faultyNode),
 				waitUntil(c.Patience, faultyNode+" still has pending hints", t.metricIsZero("starling_hints_owed")))))
 }
 
@@ -155,7 +155,7 @@ func (c *Return) refillStep(t *trial, r *ReturnReport, load func(*bench.Config))
 				load(cfg)
 				cfg.Duration, cfg.Log = c.Meanwhile, &log
 			},
-			r.timeCatchUp(t.opStep(devcluster.OpWipe, faultyNode), waitUntil(c.Patience, faultyNode+" has not been refilled", isRefilled))),
+			r.timeCatchUp(t.opStep(devcontrol.OpWipe, faultyNode), waitUntil(c.Patience, faultyNode+" has not been refilled", isRefilled))),
 		func(context.Context) error {
 			t.excludeNode(faultyNode)
 			r.Refill = new(log.Samples().DueWithin(r.begun, time.Duration(r.Converged*float64(time.Second))).Summarize())

@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 const (
@@ -239,7 +240,7 @@ func (t *trial) preloadKeys(ctx context.Context) error {
 }
 
 // opStep returns a step that asks the process supervisor to apply op, such as a kill, to one node.
-func (t *trial) opStep(op devcluster.Op, node string) step {
+func (t *trial) opStep(op devcontrol.Op, node string) step {
 	return func(ctx context.Context) error {
 		_, err := t.Cluster.sendOp(ctx, op, node)
 		return err

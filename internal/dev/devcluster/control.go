@@ -12,6 +12,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 var (
@@ -22,31 +24,31 @@ var (
 // request is a control request that is passed to the goroutine of Run. That goroutine stores any node
 // statuses in the field list, and then sends the result on the channel reply, which has a buffer of one.
 type request struct {
-	op    Op
+	op    devcontrol.Op
 	name  string
-	delay string // for OpSlow
+	delay string // for devcontrol.OpSlow
 	reply chan error
-	list  *[]Status
+	list  *[]devcontrol.Status
 }
 
 // handleRequest performs or starts the requested operation, and reports whether the cluster must stop.
 func (s *supervisor) handleRequest(ctx context.Context, req request) bool {
 	switch req.op {
-	case OpStatus:
+	case devcontrol.OpStatus:
 		*req.list = s.listStatuses()
 		req.reply <- nil
 		return false
-	case OpStop:
+	case devcontrol.OpStop:
 		s.onStopped = append(s.onStopped, req.reply)
 		return true
-	case OpAdd:
+	case devcontrol.OpAdd:
 		s.addNode(ctx, req)
 		return false
-	case OpPartition, OpSlow, OpHeal:
+	case devcontrol.OpPartition, devcontrol.OpSlow, devcontrol.OpHeal:
 		req.reply <- s.changeNetwork(req)
 		return false
-	case OpAntiEntropyOff, OpAntiEntropyOn:
-		s.antiEntropyOff = req.op == OpAntiEntropyOff
+	case devcontrol.OpAntiEntropyOff, devcontrol.OpAntiEntropyOn:
+		s.antiEntropyOff = req.op == devcontrol.OpAntiEntropyOff
 		req.reply <- s.writeFaults()
 		return false
 	default:
@@ -63,18 +65,18 @@ func (s *supervisor) handleNodeRequest(ctx context.Context, req request) {
 		req.reply <- err
 	case s.starting:
 		req.reply <- errStarting
-	case req.op == OpRestart:
+	case req.op == devcontrol.OpRestart:
 		s.restartChild(ctx, c, req.reply)
-	case req.op == OpWipe:
+	case req.op == devcontrol.OpWipe:
 		s.wipeChild(ctx, c, req.reply)
-	case req.op == OpLeave:
+	case req.op == devcontrol.OpLeave:
 		c.exitExpected = true
 		req.reply <- nil
-	case req.op == OpPause, req.op == OpResume:
-		req.reply <- c.setPaused(req.op == OpPause)
-	case req.op == OpForget:
+	case req.op == devcontrol.OpPause, req.op == devcontrol.OpResume:
+		req.reply <- c.setPaused(req.op == devcontrol.OpPause)
+	case req.op == devcontrol.OpForget:
 		s.forgetNode(c, req.reply)
-	case req.op == OpKill:
+	case req.op == devcontrol.OpKill:
 		s.killChild(c, req.reply)
 	default:
 		req.reply <- fmt.Errorf("unknown operation %q: start starling dev from the same binary as this command", req.op)
@@ -103,7 +105,7 @@ func (s *supervisor) addNode(ctx context.Context, req request) {
 		req.reply <- err
 		return
 	}
-	c := &child{node: n, state: stateDown, fault: Fault{Side: s.findCommonSide(n.Cluster)}}
+	c := &child{node: n, state: stateDown, fault: devcontrol.Fault{Side: s.findCommonSide(n.Cluster)}}
 	s.children = append(s.children, c)
 	slices.SortFunc(s.children, func(a, b *child) int { return a.node.Number - b.node.Number })
 	if c.fault.Side != 0 {
@@ -112,7 +114,7 @@ func (s *supervisor) addNode(ctx context.Context, req request) {
 			return
 		}
 	}
-	*req.list = []Status{s.childStatus(c)}
+	*req.list = []devcontrol.Status{s.childStatus(c)}
 	s.restartChild(ctx, c, req.reply)
 }
 
@@ -198,20 +200,20 @@ func (c *child) setPaused(on bool) error {
 	return nil
 }
 
-func (s *supervisor) listStatuses() []Status {
-	list := make([]Status, len(s.children))
+func (s *supervisor) listStatuses() []devcontrol.Status {
+	list := make([]devcontrol.Status, len(s.children))
 	for i, c := range s.children {
 		list[i] = s.childStatus(c)
 	}
 	return list
 }
 
-func (s *supervisor) childStatus(c *child) Status {
+func (s *supervisor) childStatus(c *child) devcontrol.Status {
 	n, now := c.node, c.state
 	if c.paused {
 		now = statePaused
 	}
-	return Status{
+	return devcontrol.Status{
 		Name: n.Name, Cluster: n.Cluster, State: string(now), PID: c.pid(), Fault: c.fault, AntiEntropyOff: s.antiEntropyOff,
 		Client: "http://" + n.Listen, Admin: "http://" + n.Admin, Redis: n.Redis, Log: s.Workspace.Log(n.Name),
 	}
@@ -245,8 +247,9 @@ func (s *supervisor) serveControl(ctx context.Context, l net.Listener) func() {
 }
 
 func (s *supervisor) serveRequest(w http.ResponseWriter, r *http.Request) {
-	list := []Status{}
-	req := request{op: Op(strings.TrimPrefix(r.URL.Path, "/")), name: r.URL.Query().Get("name"), reply: make(chan error, 1), list: &list}
+	list := []devcontrol.Status{}
+	op := devcontrol.Op(strings.TrimPrefix(r.URL.Path, "/"))
+	req := request{op: op, name: r.URL.Query().Get("name"), reply: make(chan error, 1), list: &list}
 	req.delay = r.URL.Query().Get("delay")
 	err := errStopping
 	select {

@@ -18,6 +18,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/starling-kv/starling/internal/dev/devcluster/porttest"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 // roleVar is the environment variable that makes the test binary act as a fake node or a supervisor, instead
@@ -199,16 +200,16 @@ func (r *testCluster) awaitReady(nodes int) map[string]int {
 	return pids
 }
 
-func (r *testCluster) send(op Op, name string) ([]Status, error) {
+func (r *testCluster) send(op devcontrol.Op, name string) ([]devcontrol.Status, error) {
 	ctx, cancel := context.WithTimeout(r.t.Context(), testTimeout)
 	defer cancel()
-	return Send(ctx, r.socket, op, name)
+	return devcontrol.Send(ctx, r.socket, op, name)
 }
 
 // states returns the states of all nodes in the form "n1 ready, n2 down".
 func (r *testCluster) states() string {
 	r.t.Helper()
-	list, err := r.send(OpStatus, "")
+	list, err := r.send(devcontrol.OpStatus, "")
 	if err != nil {
 		r.t.Fatal(err)
 	}

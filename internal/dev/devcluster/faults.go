@@ -10,16 +10,16 @@ import (
 	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
-// MaxDelay is the longest round trip that [OpSlow] adds. Far above it, the nodes could not connect.
+// MaxDelay is the longest round trip that [devcontrol.OpSlow] adds. Far above it, the nodes could not connect.
 const MaxDelay = 500 * time.Millisecond
 
-// changeNetwork performs [OpPartition], [OpSlow] or [OpHeal].
+// changeNetwork performs [devcontrol.OpPartition], [devcontrol.OpSlow] or [devcontrol.OpHeal].
 func (s *supervisor) changeNetwork(req request) error {
 	if s.starting {
 		return errStarting
 	}
 	named := s.children
-	if req.op != OpHeal {
+	if req.op != devcontrol.OpHeal {
 		named = nil
 		for name := range strings.SplitSeq(req.name, ",") {
 			c, err := s.findChild(name)
@@ -45,9 +45,9 @@ func (s *supervisor) changeNetwork(req request) error {
 }
 
 // planFault validates a request, and returns the change to make to the fault of each named node.
-func (s *supervisor) planFault(req request, named []*child) (func(*Fault), error) {
+func (s *supervisor) planFault(req request, named []*child) (func(*devcontrol.Fault), error) {
 	switch req.op {
-	case OpPartition:
+	case devcontrol.OpPartition:
 		if !slices.ContainsFunc(s.children, func(c *child) bool { return !slices.Contains(named, c) }) {
 			return nil, errors.New("no node would be left on the other side: name only the nodes to cut off from the rest")
 		}
@@ -55,21 +55,21 @@ func (s *supervisor) planFault(req request, named []*child) (func(*Fault), error
 		for _, c := range s.children {
 			side = max(side, c.fault.Side+1)
 		}
-		return func(f *Fault) { f.Side = side }, nil
-	case OpSlow:
+		return func(f *devcontrol.Fault) { f.Side = side }, nil
+	case devcontrol.OpSlow:
 		delay, err := time.ParseDuration(req.delay)
 		if err != nil || delay < 0 || delay > MaxDelay {
 			return nil, fmt.Errorf("invalid delay %q: use 0 to %v, such as 200ms, or pause the node instead", req.delay, MaxDelay)
 		}
-		return func(f *Fault) { f.DelayMS = float64(delay) / float64(time.Millisecond) }, nil
+		return func(f *devcontrol.Fault) { f.DelayMS = float64(delay) / float64(time.Millisecond) }, nil
 	default:
-		return func(f *Fault) { *f = Fault{} }, nil
+		return func(f *devcontrol.Fault) { *f = devcontrol.Fault{} }, nil
 	}
 }
 
 // writeFaults replaces the fault file, and returns once all nodes act on its content.
 func (s *supervisor) writeFaults() error {
-	byAddress := make(map[string]Fault)
+	byAddress := make(map[string]devcontrol.Fault)
 	for _, c := range s.children {
 		if c.fault == (devcontrol.Fault{}) {
 			continue // every node parses the file several times per second, so it must not grow with the cluster
@@ -105,7 +105,7 @@ func (s *supervisor) findCommonSide(cluster string) (side int) {
 }
 
 // DescribeNetwork summarizes the network faults of a cluster in one line, such as "partitioned into n1,n2 | n3".
-func DescribeNetwork(list []Status) string {
+func DescribeNetwork(list []devcontrol.Status) string {
 	var sides []int
 	var groups, faults []string
 	for _, s := range list {

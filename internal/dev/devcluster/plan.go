@@ -49,7 +49,7 @@ type Node struct {
 	Peer   string
 	Gossip string
 	Redis  string
-	Wiped  bool // the node has lost its data through [OpWipe], so it must rejoin the cluster and never create one
+	Wiped  bool // the node has lost its data through [devcontrol.OpWipe], so it must rejoin the cluster and never create one
 
 	Cluster string // [East], [West] or empty
 }

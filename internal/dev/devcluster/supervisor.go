@@ -12,6 +12,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 const (
@@ -83,7 +85,7 @@ type supervisor struct {
 	antiEntropyOff bool
 }
 
-// Run starts the nodes of cfg and supervises them until ctx is canceled or an [OpStop] request arrives on
+// Run starts the nodes of cfg and supervises them until ctx is canceled or a [devcontrol.OpStop] request arrives on
 // control. It then stops the nodes and returns nil. If the nodes do not become ready, it stops them and
 // returns an error. Run closes control.
 func Run(ctx context.Context, cfg Config, control net.Listener) error {
@@ -299,7 +301,7 @@ const (
 type child struct {
 	node   Node
 	state  state
-	fault  Fault
+	fault  devcontrol.Fault
 	starts int // number of processes started for this node so far; used to recognize late events from earlier processes
 
 	process   *Process

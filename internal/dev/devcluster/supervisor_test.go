@@ -12,6 +12,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 func TestRunAndStop(t *testing.T) {
@@ -29,7 +31,7 @@ func TestRunAndStop(t *testing.T) {
 			t.Errorf("%s is still running", name)
 		}
 	}
-	if _, err := r.send(OpStatus, ""); err == nil || !strings.Contains(err.Error(), "no dev cluster") {
+	if _, err := r.send(devcontrol.OpStatus, ""); err == nil || !strings.Contains(err.Error(), "no dev cluster") {
 		t.Errorf("status after the cluster has stopped: %v", err)
 	}
 }
@@ -51,11 +53,11 @@ func TestKilledFromOutside(t *testing.T) {
 	if got := r.states(); got != "n1 ready, n2 down" {
 		t.Errorf("states: %s", got)
 	}
-	if _, err := r.send(OpKill, "n2"); err == nil || !strings.Contains(err.Error(), "dev restart n2") {
+	if _, err := r.send(devcontrol.OpKill, "n2"); err == nil || !strings.Contains(err.Error(), "dev restart n2") {
 		t.Errorf("kill of a dead node: %v", err)
 	}
 
-	if _, err := r.send(OpRestart, "n2"); err != nil {
+	if _, err := r.send(devcontrol.OpRestart, "n2"); err != nil {
 		t.Fatal(err)
 	}
 	if e := r.nextEvent(); e.Kind != EventReady || e.Name != "n2" || e.PID == pids["n2"] {
@@ -69,7 +71,7 @@ func TestKilledFromOutside(t *testing.T) {
 func TestControlRequests(t *testing.T) {
 	r := startTestCluster(t, 2, nil, nil)
 	pids := r.awaitReady(2)
-	if _, err := r.send(OpRestart, "n1"); err != nil {
+	if _, err := r.send(devcontrol.OpRestart, "n1"); err != nil {
 		t.Fatal(err)
 	}
 	if e := r.nextEvent(); e.Kind != EventExited || !e.Expected || e.ExitStatus != "signal: terminated" || e.PID != pids["n1"] {
@@ -78,16 +80,16 @@ func TestControlRequests(t *testing.T) {
 	if e := r.nextEvent(); e.Kind != EventReady || e.Name != "n1" {
 		t.Errorf("start of a restarted node: %+v", e)
 	}
-	if _, err := r.send(OpKill, "n2"); err != nil {
+	if _, err := r.send(devcontrol.OpKill, "n2"); err != nil {
 		t.Fatal(err)
 	}
 	if e := r.nextEvent(); e.Name != "n2" || !e.Expected || e.ExitStatus != "signal: killed" {
 		t.Errorf("exit of a killed node: %+v", e)
 	}
-	if _, err := r.send(OpKill, "n9"); err == nil || err.Error() != `there is no node "n9": name one of n1, n2` {
+	if _, err := r.send(devcontrol.OpKill, "n9"); err == nil || err.Error() != `there is no node "n9": name one of n1, n2` {
 		t.Errorf("kill of an unknown node: %v", err)
 	}
-	if _, err := r.send(OpStop, ""); err != nil {
+	if _, err := r.send(devcontrol.OpStop, ""); err != nil {
 		t.Error(err)
 	}
 	if err := r.wait(); err != nil {
@@ -101,20 +103,20 @@ func TestPause(t *testing.T) {
 	r := startTestCluster(t, 2, nil, nil)
 	r.awaitReady(2)
 	for _, req := range []struct {
-		op           Op
+		op           devcontrol.Op
 		node, failed string
 		states       string
 	}{
-		{OpPause, "n1", "", "n1 paused, n2 ready"},
-		{OpPause, "n1", "dev resume n1", "n1 paused, n2 ready"},
-		{OpResume, "n1", "", "n1 ready, n2 ready"},
-		{OpResume, "n1", "not paused", "n1 ready, n2 ready"},
-		{OpPause, "n2", "", "n1 ready, n2 paused"},
-		{OpRestart, "n2", "", "n1 ready, n2 ready"},
-		{OpPause, "n2", "", "n1 ready, n2 paused"},
-		{OpKill, "n2", "", "n1 ready, n2 down"},
-		{OpPause, "n2", "dev restart n2", "n1 ready, n2 down"},
-		{OpPause, "n1", "", "n1 paused, n2 down"},
+		{devcontrol.OpPause, "n1", "", "n1 paused, n2 ready"},
+		{devcontrol.OpPause, "n1", "dev resume n1", "n1 paused, n2 ready"},
+		{devcontrol.OpResume, "n1", "", "n1 ready, n2 ready"},
+		{devcontrol.OpResume, "n1", "not paused", "n1 ready, n2 ready"},
+		{devcontrol.OpPause, "n2", "", "n1 ready, n2 paused"},
+		{devcontrol.OpRestart, "n2", "", "n1 ready, n2 ready"},
+		{devcontrol.OpPause, "n2", "", "n1 ready, n2 paused"},
+		{devcontrol.OpKill, "n2", "", "n1 ready, n2 down"},
+		{devcontrol.OpPause, "n2", "dev restart n2", "n1 ready, n2 down"},
+		{devcontrol.OpPause, "n1", "", "n1 paused, n2 down"},
 	} {
 		_, err := r.send(req.op, req.node)
 		if (err == nil) != (req.failed == "") || err != nil && !strings.Contains(err.Error(), req.failed) {
@@ -142,7 +144,7 @@ func TestExitDuringStartup(t *testing.T) {
 
 func TestNeverReady(t *testing.T) {
 	r := startTestCluster(t, 2, map[string]string{"n2": "never-ready"}, func(c *Config) { c.ReadyTimeout = 500 * time.Millisecond })
-	if _, err := r.send(OpRestart, "n1"); err == nil || !strings.Contains(err.Error(), "not ready yet") {
+	if _, err := r.send(devcontrol.OpRestart, "n1"); err == nil || !strings.Contains(err.Error(), "not ready yet") {
 		t.Errorf("request during startup: %v", err)
 	}
 	if err := r.wait(); err == nil || !strings.Contains(err.Error(), "n2") || !strings.Contains(err.Error(), "never-ready node started") {
@@ -159,11 +161,11 @@ func TestExitDuringRestart(t *testing.T) {
 	behaviors := map[string]string{}
 	r := startTestCluster(t, 1, behaviors, nil)
 	r.awaitReady(1)
-	if _, err := r.send(OpKill, "n1"); err != nil {
+	if _, err := r.send(devcontrol.OpKill, "n1"); err != nil {
 		t.Fatal(err)
 	}
 	behaviors["n1"] = "exit-at-start" // safe without a lock: Run next reads the map when it handles the request below
-	if _, err := r.send(OpRestart, "n1"); err == nil || !strings.Contains(err.Error(), "exit status 3") {
+	if _, err := r.send(devcontrol.OpRestart, "n1"); err == nil || !strings.Contains(err.Error(), "exit status 3") {
 		t.Errorf("restart: %v", err)
 	}
 	if got := r.states(); got != "n1 down" {
@@ -174,7 +176,7 @@ func TestExitDuringRestart(t *testing.T) {
 func TestNodeIgnoringSIGTERMIsKilled(t *testing.T) {
 	r := startTestCluster(t, 1, map[string]string{"n1": "ignore-sigterm"}, func(c *Config) { c.StopTimeout = 300 * time.Millisecond })
 	r.awaitReady(1)
-	if _, err := r.send(OpRestart, "n1"); err != nil {
+	if _, err := r.send(devcontrol.OpRestart, "n1"); err != nil {
 		t.Fatal(err)
 	}
 	if e := r.nextEvent(); e.ExitStatus != "signal: killed" || !e.Expected {
@@ -263,7 +265,7 @@ func TestListen(t *testing.T) {
 	if _, err := Listen(t.Context(), filepath.Join(open, "s")); err == nil || !strings.Contains(err.Error(), "only you") {
 		t.Errorf("in a directory open to all: %v", err)
 	}
-	_, err = Send(t.Context(), filepath.Join(dir, "none"), OpStatus, "")
+	_, err = devcontrol.Send(t.Context(), filepath.Join(dir, "none"), devcontrol.OpStatus, "")
 	if err == nil || !strings.Contains(err.Error(), "starling dev") {
 		t.Errorf("request without a cluster: %v", err)
 	}
@@ -275,7 +277,7 @@ func TestAddAndForget(t *testing.T) {
 	r := startTestCluster(t, 2, nil, nil)
 	r.awaitReady(2)
 	for _, name := range []string{"n3", "n4"} {
-		added, err := r.send(OpAdd, "")
+		added, err := r.send(devcontrol.OpAdd, "")
 		if err != nil || len(added) != 1 || added[0].Name != name {
 			t.Fatalf("added %v, %v; want %s", added, err, name)
 		}
@@ -283,7 +285,7 @@ func TestAddAndForget(t *testing.T) {
 			t.Errorf("%+v", e)
 		}
 	}
-	for _, op := range []Op{OpLeave, OpForget} {
+	for _, op := range []devcontrol.Op{devcontrol.OpLeave, devcontrol.OpForget} {
 		if _, err := r.send(op, "n4"); err != nil {
 			t.Fatal(err)
 		}
@@ -291,20 +293,20 @@ func TestAddAndForget(t *testing.T) {
 	if e := r.nextEvent(); e.Kind != EventExited || !e.Expected {
 		t.Errorf("%+v", e)
 	}
-	if _, err := r.send(OpKill, "n1"); err != nil {
+	if _, err := r.send(devcontrol.OpKill, "n1"); err != nil {
 		t.Fatal(err)
 	}
 	r.nextEvent()
-	if _, err := r.send(OpForget, "n1"); err != nil {
+	if _, err := r.send(devcontrol.OpForget, "n1"); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := r.send(OpForget, "n1"); err == nil || !strings.Contains(err.Error(), "name one of n2, n3") {
+	if _, err := r.send(devcontrol.OpForget, "n1"); err == nil || !strings.Contains(err.Error(), "name one of n2, n3") {
 		t.Errorf("forget a node twice: %v", err)
 	}
 	if _, err := os.Stat(r.workspace.Log("n1")); !os.IsNotExist(err) {
 		t.Errorf("the files of the forgotten node still exist: %v", err)
 	}
-	if added, err := r.send(OpAdd, ""); err != nil || added[0].Name != "n5" || r.states() != "n2 ready, n3 ready, n5 ready" {
+	if added, err := r.send(devcontrol.OpAdd, ""); err != nil || added[0].Name != "n5" || r.states() != "n2 ready, n3 ready, n5 ready" {
 		t.Errorf("%v, %v: %s", added, err, r.states())
 	}
 	nodes, err := r.workspace.Nodes()

@@ -10,6 +10,8 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 // Workspace is the directory in which a cluster keeps its files:
@@ -54,7 +56,9 @@ func OpenWorkspace(path string, p Plan) (Workspace, error) {
 }
 
 // FindWorkspace returns the directory in which a running node's cluster keeps its files.
-func FindWorkspace(s Status) Workspace { return Workspace{Path: filepath.Dir(filepath.Dir(s.Log))} }
+func FindWorkspace(s devcontrol.Status) Workspace {
+	return Workspace{Path: filepath.Dir(filepath.Dir(s.Log))}
+}
 
 // Close removes the workspace if it is temporary.
 func (h Workspace) Close() error {
@@ -81,7 +85,7 @@ func (h Workspace) EastToken() string { return filepath.Join(h.Path, "east.token
 // LinkMarker returns the path of the file that marks a bucket as linked.
 func (h Workspace) LinkMarker(bucket string) string { return filepath.Join(h.Path, bucket+".linked") }
 
-// Faults returns the path of the [FaultFile].
+// Faults returns the path of the [devcontrol.FaultFile].
 func (h Workspace) Faults() string { return filepath.Join(h.Path, "faults.json") }
 
 // Data returns the path of a node's data directory. The node creates the directory itself.

@@ -10,6 +10,7 @@ import (
 	"github.com/chromedp/chromedp"
 
 	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 // TestConsoleFaults causes each fault with the console's buttons, and finds its effects in traces, the slow log and the
@@ -101,21 +102,21 @@ func checkNetworkPartition(p *console) {
 
 // checkReadRepair lets n3 miss a write that neither hints nor anti-entropy can deliver.
 func checkReadRepair(c *devCluster, p *console) {
-	control := func(op devcluster.Op, node string) {
-		if _, err := devcluster.Send(c.t.Context(), devcluster.SocketPath(c.plan.PortBase), op, node); err != nil {
+	control := func(op devcontrol.Op, node string) {
+		if _, err := devcontrol.Send(c.t.Context(), devcluster.SocketPath(c.plan.PortBase), op, node); err != nil {
 			c.t.Fatal(err)
 		}
 	}
-	control(devcluster.OpAntiEntropyOff, "")
+	control(devcontrol.OpAntiEntropyOff, "")
 	p.awaitText("#faults-in-force", "Anti-entropy is off")
-	control(devcluster.OpKill, "n3")
+	control(devcontrol.OpKill, "n3")
 	c.put(2, "carts/bob", "milk")
-	control(devcluster.OpKill, "n2") // n2 has the hint
-	control(devcluster.OpRestart, "n3")
+	control(devcontrol.OpKill, "n2") // n2 has the hint
+	control(devcontrol.OpRestart, "n3")
 	c.get(3, "carts/bob")
 	p.awaitText("#repair-log tbody", "Read repair"+"n1 → n3, carts/bob")
-	control(devcluster.OpRestart, "n2")
-	control(devcluster.OpAntiEntropyOn, "")
+	control(devcontrol.OpRestart, "n2")
+	control(devcontrol.OpAntiEntropyOn, "")
 }
 
 func checkWipedNode(p *console) {

@@ -25,6 +25,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 // browsers lists the names under which Chromium or Chrome may be installed.
@@ -292,8 +293,8 @@ func startDevCluster(t *testing.T, nodes int) *devCluster {
 		if !dev.Running() {
 			t.Fatalf("starling dev has exited:\n%s", strings.Join(dev.LogTail(40), "\n"))
 		}
-		all, err := devcluster.Send(t.Context(), devcluster.SocketPath(base), devcluster.OpStatus, "")
-		return err == nil && !slices.ContainsFunc(all, func(s devcluster.Status) bool { return s.State != "ready" })
+		all, err := devcontrol.Send(t.Context(), devcluster.SocketPath(base), devcontrol.OpStatus, "")
+		return err == nil && !slices.ContainsFunc(all, func(s devcontrol.Status) bool { return s.State != "ready" })
 	})
 	return &devCluster{t, devcluster.Plan{Nodes: nodes, PortBase: base}}
 }

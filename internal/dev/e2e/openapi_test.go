@@ -25,6 +25,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -235,7 +236,7 @@ type apiResponse struct {
 
 func newAPIChecker(t *testing.T, plan devcluster.Plan) *apiChecker {
 	t.Helper()
-	nodes, err := devcluster.Send(t.Context(), devcluster.SocketPath(plan.PortBase), devcluster.OpStatus, "")
+	nodes, err := devcontrol.Send(t.Context(), devcluster.SocketPath(plan.PortBase), devcontrol.OpStatus, "")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -140,7 +140,6 @@ var layers = []layer{
 	{path: "internal/redis/datatypes", rank: 145},
 	{path: "internal/redis/executor", rank: 146},
 	{path: "internal/redis", rank: 147},
-	{path: "node/resp", rank: 148},
 
 	{path: "node/internal/health", rank: 150},
 	{path: "node/core", rank: 150},

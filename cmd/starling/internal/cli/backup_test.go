@@ -33,7 +33,6 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api/schema"
-	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -63,7 +62,7 @@ func startBackupNodes(t *testing.T, count int, repairs node.RepairOptions, chang
 		c.configs = append(c.configs, node.Config{
 			Name: n.Name, Dir: t.TempDir(), Listen: n.Listen, Admin: n.Admin, Peer: n.Peer, Gossip: n.Gossip,
 			Secrets:   secret.Set{bytes.Repeat([]byte{7}, 32)},
-			Bootstrap: i == 0, Expect: count, Partitions: 2, MinFree: 1 << 20, Repairs: repairs, Redis: resp.Settings{Listen: n.Redis},
+			Bootstrap: i == 0, Expect: count, Partitions: 2, MinFree: 1 << 20, Repairs: repairs, Redis: node.RedisSettings{Listen: n.Redis},
 		})
 		if count > 1 {
 			c.configs[i].Seeds = []string{plan.Node(1).Gossip}

@@ -25,7 +25,6 @@ import (
 	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/node"
-	"github.com/starling-kv/starling/node/resp"
 )
 
 // exportNode is a real node, with clients for the Redis databases 8 (the source) and 9 (the target).
@@ -40,7 +39,7 @@ func startExportNode(t *testing.T) *exportNode {
 	t.Helper()
 	const anyPort = "127.0.0.1:0"
 	started, err := node.Start(t.Context(), node.Config{
-		Name: "n1", Dir: t.TempDir(), Listen: anyPort, Admin: anyPort, Peer: anyPort, Gossip: anyPort, Redis: resp.Settings{Listen: anyPort},
+		Name: "n1", Dir: t.TempDir(), Listen: anyPort, Admin: anyPort, Peer: anyPort, Gossip: anyPort, Redis: node.RedisSettings{Listen: anyPort},
 		Secrets: secret.Set{bytes.Repeat([]byte{7}, 32)}, Bootstrap: true, Expect: 1, Partitions: 16, MinFree: 1 << 20, Async: true,
 	}, zap.NewNop())
 	if err != nil {

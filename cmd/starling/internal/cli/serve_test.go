@@ -22,9 +22,9 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/redis"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
@@ -122,8 +122,8 @@ func TestServeSettings(t *testing.T) {
 		MaxValue: 1 << 20, MaxConnections: 500, MinFree: 4096, NoCompression: true, SlowLogThreshold: 20 * time.Millisecond,
 		Defaults: coordinator.Defaults{N: 5, R: coordinator.One, W: quorum.Exactly(4), Timeout: 250 * time.Millisecond},
 		Repairs:  defaults.Repairs, RecordCache: 32 << 20, HeapLimit: 992 << 20,
-		Redis: resp.Settings{
-			Mode: resp.StandaloneMode, ReapAfter: 5 * time.Minute,
+		Redis: node.RedisSettings{
+			Mode: redis.StandaloneMode, ReapAfter: 5 * time.Minute,
 			Listen: "127.0.0.1:6379", Buckets: []string{"sessions", "cache"}, N: 3, R: coordinator.One, W: quorum.Exactly(3),
 			Durability: coordinator.DurabilitySync, Connections: 100, HeldBytes: 1 << 20,
 		},

@@ -20,6 +20,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/servecmd"
 	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 	"github.com/starling-kv/starling/internal/rebalance"
 )
 
@@ -160,7 +161,7 @@ func (c *devRunCmd) runCluster(ctx context.Context, out io.Writer, portBase int,
 // computeReadyTimeout returns how long a cluster may take to start. Every node connects to every other, and
 // they all share this machine, so the time grows with the square of their number.
 func computeReadyTimeout(nodes int) time.Duration {
-	return max(devcluster.OpTimeout, time.Duration(nodes*nodes)*50*time.Millisecond).Round(time.Minute)
+	return max(devcontrol.OpTimeout, time.Duration(nodes*nodes)*50*time.Millisecond).Round(time.Minute)
 }
 
 func (c *devRunCmd) makePlan(portBase int) devcluster.Plan {
@@ -349,7 +350,7 @@ type devStatusCmd struct{ base.OutputFlags }
 
 // Run lists the processes.
 func (c *devStatusCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
-	list, err := dev.sendControl(ctx, devcluster.OpStatus, "")
+	list, err := dev.sendControl(ctx, devcontrol.OpStatus, "")
 	if err != nil {
 		return err
 	}
@@ -377,14 +378,14 @@ type devRestartCmd struct{ nodeArgs }
 // Run restarts the nodes and waits until they are ready. It restarts them concurrently, because one node may
 // need the others to become ready.
 func (c *devRestartCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
-	return dev.controlConcurrently(ctx, env, devcluster.OpRestart, c.Names, "is ready")
+	return dev.controlConcurrently(ctx, env, devcontrol.OpRestart, c.Names, "is ready")
 }
 
 type devKillCmd struct{ nodeArgs }
 
 // Run kills the nodes and waits until they have exited.
 func (c *devKillCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
-	return dev.controlConcurrently(ctx, env, devcluster.OpKill, c.Names, "is killed")
+	return dev.controlConcurrently(ctx, env, devcontrol.OpKill, c.Names, "is killed")
 }
 
 type devPauseCmd struct{ nodeArgs }
@@ -397,19 +398,19 @@ they notice only when their requests time out.`
 
 // Run suspends the nodes.
 func (c *devPauseCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
-	return dev.controlConcurrently(ctx, env, devcluster.OpPause, c.Names, "is paused")
+	return dev.controlConcurrently(ctx, env, devcontrol.OpPause, c.Names, "is paused")
 }
 
 type devResumeCmd struct{ nodeArgs }
 
 // Run resumes the paused nodes.
 func (c *devResumeCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
-	return dev.controlConcurrently(ctx, env, devcluster.OpResume, c.Names, "is resumed")
+	return dev.controlConcurrently(ctx, env, devcontrol.OpResume, c.Names, "is resumed")
 }
 
 // controlConcurrently applies op to the named nodes concurrently. For each success it prints the node's name
 // followed by the text in done.
-func (dev *DevCmd) controlConcurrently(ctx context.Context, env *base.Env, op devcluster.Op, names []string, done string) error {
+func (dev *DevCmd) controlConcurrently(ctx context.Context, env *base.Env, op devcontrol.Op, names []string, done string) error {
 	names = dev.expandClusters(ctx, names)
 	errs := make([]error, len(names))
 	var asked sync.WaitGroup
@@ -417,8 +418,8 @@ func (dev *DevCmd) controlConcurrently(ctx context.Context, env *base.Env, op de
 		asked.Go(func() { _, errs[i] = dev.sendControl(ctx, op, name) })
 	}
 	asked.Wait()
-	if (op == devcluster.OpRestart || op == devcluster.OpWipe || op == devcluster.OpResume) && slices.Contains(errs, nil) {
-		if list, err := dev.sendControl(ctx, devcluster.OpStatus, ""); err == nil {
+	if (op == devcontrol.OpRestart || op == devcontrol.OpWipe || op == devcontrol.OpResume) && slices.Contains(errs, nil) {
+		if list, err := dev.sendControl(ctx, devcontrol.OpStatus, ""); err == nil {
 			awaitGossip(ctx, list)
 		}
 	}
@@ -434,14 +435,14 @@ type devStopCmd struct{}
 
 // Run stops the cluster and waits until it is down.
 func (*devStopCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
-	_, err := dev.sendControl(ctx, devcluster.OpStop, "")
+	_, err := dev.sendControl(ctx, devcontrol.OpStop, "")
 	return dev.printIfOK(env, err, "the cluster is down")
 }
 
-func (dev *DevCmd) sendControl(ctx context.Context, op devcluster.Op, name string) ([]devcluster.Status, error) {
-	ctx, cancel := context.WithTimeout(ctx, devcluster.OpTimeout)
+func (dev *DevCmd) sendControl(ctx context.Context, op devcontrol.Op, name string) ([]devcontrol.Status, error) {
+	ctx, cancel := context.WithTimeout(ctx, devcontrol.OpTimeout)
 	defer cancel()
-	return devcluster.Send(ctx, devcluster.SocketPath(dev.PortBase), op, name)
+	return devcontrol.Send(ctx, devcluster.SocketPath(dev.PortBase), op, name)
 }
 
 func (*DevCmd) printIfOK(env *base.Env, err error, text string) error {
@@ -464,17 +465,17 @@ func (c *devAddCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 	if !slices.Contains([]string{"", devcluster.East, devcluster.West}, c.Cluster) {
 		return base.Usagef("--cluster %s: use east or west", c.Cluster)
 	}
-	before, err := dev.sendControl(ctx, devcluster.OpStatus, "")
+	before, err := dev.sendControl(ctx, devcontrol.OpStatus, "")
 	if err != nil {
 		return err
 	}
-	before = selectCluster(before, func(s devcluster.Status) bool { return c.Cluster == "" || s.Cluster == c.Cluster })
+	before = selectCluster(before, func(s devcontrol.Status) bool { return c.Cluster == "" || s.Cluster == c.Cluster })
 	names, errs := make([]string, c.Count), make([]error, c.Count)
 	var starting sync.WaitGroup
 	for i := range names {
 		starting.Go(func() {
-			var added []devcluster.Status
-			if added, errs[i] = dev.sendControl(ctx, devcluster.OpAdd, c.Cluster); errs[i] == nil {
+			var added []devcontrol.Status
+			if added, errs[i] = dev.sendControl(ctx, devcontrol.OpAdd, c.Cluster); errs[i] == nil {
 				names[i] = added[0].Name
 			}
 		})
@@ -502,11 +503,11 @@ type devRemoveCmd struct {
 // Run takes nodes out of the cluster and stops them. A running node hands over its data first. A node that is
 // down is removed without a handover.
 func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
-	list, err := dev.sendControl(ctx, devcluster.OpStatus, "")
+	list, err := dev.sendControl(ctx, devcontrol.OpStatus, "")
 	if err != nil {
 		return err
 	}
-	list = selectCluster(list, func(s devcluster.Status) bool { return s.Name == c.Names[0] })
+	list = selectCluster(list, func(s devcontrol.Status) bool { return s.Name == c.Names[0] })
 	var alive, down []string
 	for _, s := range list {
 		switch {
@@ -526,16 +527,16 @@ func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 		if len(o.Nodes) == 0 {
 			continue
 		}
-		err := dev.changeTopology(ctx, env, list, o, func() error { return dev.controlInOrder(ctx, devcluster.OpLeave, o.Nodes) })
+		err := dev.changeTopology(ctx, env, list, o, func() error { return dev.controlInOrder(ctx, devcontrol.OpLeave, o.Nodes) })
 		if err != nil {
 			return err
 		}
 	}
-	return dev.controlConcurrently(ctx, env, devcluster.OpForget, c.Names, "is removed")
+	return dev.controlConcurrently(ctx, env, devcontrol.OpForget, c.Names, "is removed")
 }
 
 // controlInOrder applies op to the named nodes, one after the other.
-func (dev *DevCmd) controlInOrder(ctx context.Context, op devcluster.Op, names []string) error {
+func (dev *DevCmd) controlInOrder(ctx context.Context, op devcontrol.Op, names []string) error {
 	for _, name := range names {
 		if _, err := dev.sendControl(ctx, op, name); err != nil {
 			return err
@@ -547,7 +548,7 @@ func (dev *DevCmd) controlInOrder(ctx context.Context, op devcluster.Op, names [
 // changeTopology submits a topology change to the development cluster and waits until it is complete. If
 // accepted is not nil, it is called as soon as the cluster has accepted the change.
 func (*DevCmd) changeTopology(
-	ctx context.Context, env *base.Env, list []devcluster.Status, o rebalance.ChangeRequest, accepted func() error,
+	ctx context.Context, env *base.Env, list []devcontrol.Status, o rebalance.ChangeRequest, accepted func() error,
 ) error {
 	var r base.ClusterFlags
 	for _, s := range list {

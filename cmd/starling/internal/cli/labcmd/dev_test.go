@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 func TestDevPrinter(t *testing.T) {
@@ -68,11 +69,11 @@ func TestAwaitGossip(t *testing.T) {
 		_, _ = fmt.Fprintf(w, `{"nodes": [{"name": "n1", "alive": true}, {"name": "n2", "alive": %t}]}`, polls.Add(1) >= 3)
 	}))
 	defer server.Close()
-	awaitGossip(t.Context(), []devcluster.Status{
+	awaitGossip(t.Context(), []devcontrol.Status{
 		{Name: "n1", State: "ready", Client: server.URL, Log: filepath.Join(t.TempDir(), "n1", "log")},
 		{Name: "n2", State: "ready"},
 		{Name: "n3", State: "paused"},
-		{Name: "n4", State: "ready", Fault: devcluster.Fault{Side: 1}},
+		{Name: "n4", State: "ready", Fault: devcontrol.Fault{Side: 1}},
 		{Name: "n21", State: "ready", Cluster: devcluster.West},
 	})
 	if got := polls.Load(); got != 3 {

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 const (
@@ -55,7 +56,7 @@ func (l *devLinker) linkOnce(ctx context.Context, bucket string, flags ...string
 	if _, err := os.Stat(marker); err == nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, devcluster.OpTimeout)
+	ctx, cancel := context.WithTimeout(ctx, devcontrol.OpTimeout)
 	defer cancel()
 	for attempt := 1; ; attempt++ {
 		output, err := runProgram(ctx, l.program, append(l.buildArgs(bucket), flags...))
@@ -123,11 +124,11 @@ func (dev *DevCmd) expandClusters(ctx context.Context, names []string) []string 
 
 // fetchNames returns the names of a cluster's nodes, or nil if no such cluster is running.
 func (dev *DevCmd) fetchNames(ctx context.Context, cluster string) []string {
-	list, _ := dev.sendControl(ctx, devcluster.OpStatus, "")
+	list, _ := dev.sendControl(ctx, devcontrol.OpStatus, "")
 	return listNames(list, cluster)
 }
 
-func listNames(list []devcluster.Status, cluster string) (names []string) {
+func listNames(list []devcontrol.Status, cluster string) (names []string) {
 	for _, s := range list {
 		if s.Cluster == cluster {
 			names = append(names, s.Name)
@@ -137,7 +138,7 @@ func listNames(list []devcluster.Status, cluster string) (names []string) {
 }
 
 // selectCluster returns the nodes that share a cluster with the first node that matches.
-func selectCluster(list []devcluster.Status, matches func(devcluster.Status) bool) []devcluster.Status {
+func selectCluster(list []devcontrol.Status, matches func(devcontrol.Status) bool) []devcontrol.Status {
 	i := slices.IndexFunc(list, matches)
-	return slices.DeleteFunc(slices.Clone(list), func(s devcluster.Status) bool { return i < 0 || s.Cluster != list[i].Cluster })
+	return slices.DeleteFunc(slices.Clone(list), func(s devcontrol.Status) bool { return i < 0 || s.Cluster != list[i].Cluster })
 }

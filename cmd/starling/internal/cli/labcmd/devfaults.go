@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/dev/devcluster"
+	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
 // splitNames returns the distinct node names in args, which may be separated by commas, semicolons or spaces.
@@ -67,7 +68,7 @@ func (c *devPartitionCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) e
 			return base.Usagef("missing nodes: name one side, such as n1,n2, unless starling dev runs with --clusters 2")
 		}
 	}
-	list, err := dev.sendControl(ctx, devcluster.OpPartition, strings.Join(names, ","))
+	list, err := dev.sendControl(ctx, devcontrol.OpPartition, strings.Join(names, ","))
 	return dev.printIfOK(env, err, formatNetwork(list))
 }
 
@@ -94,10 +95,10 @@ Examples:
 
 // Run delays the connections of the nodes.
 func (c *devSlowCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
-	ctx, cancel := context.WithTimeout(ctx, devcluster.OpTimeout)
+	ctx, cancel := context.WithTimeout(ctx, devcontrol.OpTimeout)
 	defer cancel()
 	names := dev.expandClusters(ctx, splitNames(c.Names))
-	list, err := devcluster.SendDelay(ctx, devcluster.SocketPath(dev.PortBase), strings.Join(names, ","), c.Delay)
+	list, err := devcontrol.SendDelay(ctx, devcluster.SocketPath(dev.PortBase), strings.Join(names, ","), c.Delay)
 	return dev.printIfOK(env, err, formatNetwork(list))
 }
 
@@ -111,13 +112,13 @@ are, and so does the --latency between zones and clusters.`
 
 // Run ends all partitions and delays.
 func (*devHealCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
-	list, err := dev.sendControl(ctx, devcluster.OpHeal, "")
+	list, err := dev.sendControl(ctx, devcontrol.OpHeal, "")
 	return dev.printIfOK(env, err, formatNetwork(list))
 }
 
 const networkLabel = "network: "
 
-func formatNetwork(list []devcluster.Status) string {
+func formatNetwork(list []devcontrol.Status) string {
 	return networkLabel + devcluster.DescribeNetwork(list)
 }
 
@@ -134,9 +135,9 @@ still work. starling dev heal does not change this setting.`
 
 // Run turns periodic anti-entropy on or off.
 func (c *devAntiEntropyCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
-	op := devcluster.OpAntiEntropyOff
+	op := devcontrol.OpAntiEntropyOff
 	if c.State == "on" {
-		op = devcluster.OpAntiEntropyOn
+		op = devcontrol.OpAntiEntropyOn
 	}
 	_, err := dev.sendControl(ctx, op, "")
 	return dev.printIfOK(env, err, "anti-entropy is "+c.State)
@@ -153,5 +154,5 @@ only the wiped nodes stored are lost.`
 
 // Run wipes the nodes and waits until they are ready.
 func (c *devWipeCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
-	return dev.controlConcurrently(ctx, env, devcluster.OpWipe, c.Names, "is wiped, and copies its data from the other replicas")
+	return dev.controlConcurrently(ctx, env, devcontrol.OpWipe, c.Names, "is wiped, and copies its data from the other replicas")
 }

@@ -16,7 +16,6 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/node"
-	"github.com/starling-kv/starling/node/resp"
 )
 
 // startNode starts a node and returns the address of its Redis port.
@@ -26,7 +25,7 @@ func startNode(t *testing.T) string {
 	n, err := node.Start(t.Context(), node.Config{
 		Name: "n1", Dir: t.TempDir(), Listen: anyPort, Admin: anyPort, Peer: anyPort, Gossip: anyPort, Bootstrap: true, Expect: 1,
 		Secrets: secret.Set{bytes.Repeat([]byte{7}, 32)}, Partitions: 16, MinFree: 1 << 20, Async: true, MaxValue: 1 << 20,
-		Redis: resp.Settings{Listen: anyPort},
+		Redis: node.RedisSettings{Listen: anyPort},
 	}, zap.NewNop())
 	if err != nil {
 		t.Fatal(err)

@@ -21,10 +21,10 @@ import (
 	"github.com/starling-kv/starling/internal/base/bytesize"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/redis"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/node/resp"
 )
 
 // ServeCmd implements starling serve.
@@ -312,10 +312,10 @@ func (c *ServeCmd) checkRanges() error {
 }
 
 // redisSettings converts the --redis flags to the settings of the Redis port.
-func (c *ServeCmd) redisSettings() (resp.Settings, error) {
-	s := resp.Settings{
+func (c *ServeCmd) redisSettings() (node.RedisSettings, error) {
+	s := node.RedisSettings{
 		Listen: c.Redis, Buckets: c.RedisBuckets, N: c.RedisN, Connections: c.RedisConnections, HeldBytes: int(c.RedisMemory),
-		Mode: resp.Mode(c.RedisMode), SentinelName: c.RedisSentinelName, SentinelListen: c.RedisSentinel, AdvertiseHost: c.RedisAdvertiseHost,
+		Mode: redis.Mode(c.RedisMode), SentinelName: c.RedisSentinelName, SentinelListen: c.RedisSentinel, AdvertiseHost: c.RedisAdvertiseHost,
 	}
 	if c.ReapAfter == nil {
 		s.ReapAfter = defaultRedisReapAfter
@@ -344,7 +344,7 @@ func (c *ServeCmd) redisSettings() (resp.Settings, error) {
 		return s, base.Usagef("--redis-sentinel needs a Redis port: set --redis too")
 	}
 	if c.Redis == "" {
-		return resp.Settings{}, nil
+		return node.RedisSettings{}, nil
 	}
 	return s, nil
 }
