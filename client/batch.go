@@ -74,8 +74,7 @@ type BatchResult struct {
 
 // Batch sends up to 1000 requests together, and returns their results in the same order. It retries a batch that fails as a
 // whole, but a single request only if a node refuses the write ID that the client has generated. If a condition of an atomic
-// batch is false, the error has the code [kv.CodePrecondition], and [kv.Error.Requests] names the requests. Nodes of release
-// 0.4 refuse the call.
+// batch is false, the error has the code [kv.CodePrecondition], and [kv.Error.Requests] names the requests.
 func (c *Client) Batch(ctx context.Context, requests []BatchRequest, b Batch) ([]BatchResult, error) {
 	req, err := c.newBatchRequest(requests, b)
 	if err != nil {
@@ -146,9 +145,6 @@ func refusesAnyWrite(res response) bool {
 // sendBatch sends req, which encodes the given requests. Each call generates new write IDs.
 func (c *Client) sendBatch(ctx context.Context, req request, requests []BatchRequest) ([]BatchResult, error) {
 	res, err := c.do(ctx, req)
-	if CodeOf(err) == codeNoRoute {
-		kvError(err).Message = "the node runs a release before 0.5: upgrade it, or send single requests"
-	}
 	if err != nil {
 		return nil, err
 	}

@@ -123,7 +123,7 @@ func (c *Client) DeleteBucket(ctx context.Context, name string, keepKeys bool) (
 // all nodes.
 const bucketTimeout = 15 * time.Second
 
-// codeNoRoute is the error code with which a node rejects a path that its release does not serve.
+// codeNoRoute is the error code with which a node rejects a path that it does not serve.
 const codeNoRoute kv.Code = "no_route"
 
 // doBucketRequest sends a request that reads or changes bucket properties, and decodes the JSON response. It
@@ -138,9 +138,6 @@ func (c *Client) doBucketRequest(ctx context.Context, req request, into any) err
 	}
 	req.header, req.timeout = http.Header{}, bucketTimeout
 	res, err := c.do(ctx, req)
-	if CodeOf(err) == codeNoRoute {
-		kvError(err).Message = "the node runs a release without bucket properties: upgrade it"
-	}
 	if err != nil {
 		return err
 	}

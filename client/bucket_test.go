@@ -46,16 +46,10 @@ func TestBuckets(t *testing.T) {
 }
 
 func TestBucketErrors(t *testing.T) {
-	c, _ := newScriptedClient(t,
-		step{status: 404, body: `{"code":"no_route","message":"nothing is served"}`, header: "Content-Type: application/json"})
-	_, err := c.Buckets(t.Context())
-	if text := "list buckets: no_route: the node runs a release"; err == nil || !strings.HasPrefix(err.Error(), text) {
-		t.Errorf("%v, want %s", err, text)
-	}
+	c, _ := newScriptedClient(t, step{status: 404, body: `{"code":"not_found"}`, header: "Content-Type: application/json"})
 	if _, err := c.Bucket(t.Context(), "a b"); err == nil || !strings.HasPrefix(err.Error(), `get bucket a b: bucket "a b": use letters`) {
 		t.Errorf("%v", err)
 	}
-	c, _ = newScriptedClient(t, step{status: 404, body: `{"code":"not_found"}`, header: "Content-Type: application/json"})
 	if _, err := c.Bucket(t.Context(), "carts"); !IsNotFound(err) || CodeOf(err) != kv.CodeNotFound {
 		t.Errorf("%v", err)
 	}

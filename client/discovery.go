@@ -279,6 +279,5 @@ func (n node) toEndpoint(scheme string) *endpoint {
 	return &endpoint{base: base, node: &n}
 }
 
-// rosterHeader returns the headers that request a minimal member list. Older releases ignore them and send
-// the full document.
+// rosterHeader returns the headers that request a minimal member list.
 func rosterHeader() http.Header { return http.Header{"Prefer": {"return=minimal"}} }

@@ -46,9 +46,6 @@ const (
 func (c *Client) doTypedRequest(ctx context.Context, kind string, req request, into any) error {
 	req.kind, req.op = kind, kind+" "+req.op
 	res, err := c.do(ctx, req)
-	if CodeOf(err) == codeNoRoute {
-		kvError(err).Message = "the node runs a release without counters and collections: upgrade it"
-	}
 	if err != nil || into == nil {
 		return err
 	}

@@ -29,11 +29,11 @@ type List struct {
 	// Page is the number of keys to fetch per request, up to 1000.
 	Page int
 	// Start and End select the names from Start up to, but not including, End. An empty one sets no bound. Reverse lists the
-	// highest name first. Nodes of release 0.4 refuse these options.
+	// highest name first.
 	Start, End string
 	Reverse    bool
 	// AnyN, if not nil, makes the listing read all replicas that respond, and receives the nodes that were left out. Before
-	// release 0.9, only such a listing finds all keys that were written with a smaller N. Nodes of release 0.5 refuse it.
+	// release 0.9, only such a listing finds all keys that were written with a smaller N.
 	AnyN *Coverage
 }
 
@@ -61,7 +61,7 @@ type Entry struct {
 	Expires time.Time // when the whole key expires; zero for never
 }
 
-// Scan is like [Client.List], but also returns the values of each key. Nodes of release 0.4 refuse it.
+// Scan is like [Client.List], but also returns the values of each key.
 func (c *Client) Scan(ctx context.Context, bucket string, l List) iter.Seq2[Entry, error] {
 	return c.listEntries(ctx, bucket, l, "values")
 }

@@ -66,7 +66,7 @@ type Write struct {
 	// its bucket has a TTL, but [Client.Update] keeps an existing key's expiry. It does not apply to deletes.
 	//
 	// On a change to a counter or a collection, TTL atomically sets the expiry of the whole key, and zero
-	// keeps the current expiry. That needs Starling 0.8.
+	// keeps the current expiry.
 	TTL time.Duration
 	// KeepTTL makes [Client.Update] apply TTL only to a new key, and keep the expiry time of an existing one.
 	// [Client.Put] and [Client.Delete] reject it, and so does a change to

@@ -23,8 +23,6 @@ type Grant struct {
 	TTL    time.Duration // at most an hour; the default is 15 minutes
 	Rate   uint32        // requests per second at each node; the parent's limit applies too
 
-	// The following limits need release 0.6. Older nodes refuse a token that has any of them.
-
 	MaxValue    uint32 // size of the largest value that may be written, in bytes
 	ByteRate    uint32 // bytes per second at each node, for requests and responses together; at least 1024
 	NoOverrides bool   // refuse requests that choose their own quorums, durability or TTL
@@ -39,19 +37,12 @@ type DerivedToken struct {
 // DeriveToken returns a token that can only read, write, list and watch the values with one key prefix. The client's own
 // token is its parent, and must have the role for the bucket. Revoking the parent revokes the derived token too.
 func (c *Client) DeriveToken(ctx context.Context, g Grant) (token DerivedToken, err error) {
-	fields := map[string]any{"role": g.Role, "bucket": g.Bucket, "prefix": jsontext.Text(g.Prefix), "rate": g.Rate}
+	fields := map[string]any{
+		"role": g.Role, "bucket": g.Bucket, "prefix": jsontext.Text(g.Prefix), "rate": g.Rate,
+		"max_value": g.MaxValue, "byte_rate": g.ByteRate, "no_overrides": g.NoOverrides,
+	}
 	if g.TTL != 0 {
 		fields["ttl"] = g.TTL.String()
-	}
-	// Release 0.5 refuses these fields, so send only those that are set.
-	if g.MaxValue != 0 {
-		fields["max_value"] = g.MaxValue
-	}
-	if g.ByteRate != 0 {
-		fields["byte_rate"] = g.ByteRate
-	}
-	if g.NoOverrides {
-		fields["no_overrides"] = g.NoOverrides
 	}
 	req := request{
 		op: "derive token", method: http.MethodPost, key: kv.Key{Bucket: g.Bucket}, path: derivePath, header: http.Header{},

@@ -31,7 +31,7 @@ type TracedAttempt struct {
 	Endpoint string        // the URL of the node
 	Took     time.Duration // as measured by the client
 	Err      error         // nil if the attempt succeeded
-	// TraceID is empty if the node did not respond, refused the request before running it, or is older than release 0.6.
+	// TraceID is empty if the node did not respond, or refused the request before running it.
 	TraceID string
 
 	node *endpoint
@@ -81,11 +81,6 @@ func (c *Client) sendWithTrace(ctx context.Context, e *endpoint, req request) (r
 	traced.query.Set("trace", "true")
 	maps.Copy(traced.query, req.query)
 	res, err := c.sendWithTimeout(ctx, e, traced)
-	if res.status == http.StatusBadRequest && res.header.Get(headerTrace) == "" {
-		// A node of release 0.5 refuses the parameter without running the request. Tracing must not make requests fail
-		// during a rolling upgrade.
-		res, err = c.sendWithTimeout(ctx, e, req)
-	}
 	report(TracedAttempt{
 		Method: req.method, Endpoint: e.base.String(), Took: c.cfg.Now().Sub(began), Err: findFailure(res, err),
 		TraceID: res.header.Get(headerTrace), node: e,

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"net/http/httptest"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -41,30 +40,5 @@ func TestEachAttemptHasATrace(t *testing.T) {
 	}
 	if want := []string{"HEAD /kv/ 404", "PUT /kv/ 504", "PUT /kv/ 204", "GET /kv/ 200"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
-	}
-}
-
-func TestTracedRequestSucceedsAtAnOlderNode(t *testing.T) {
-	cluster := clienttest.New(t)
-	old := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Query().Has("trace") {
-			w.WriteHeader(http.StatusBadRequest)
-			return
-		}
-		cluster.ServeHTTP(w, r)
-	}))
-	defer old.Close()
-	c, err := client.New([]string{old.URL}, client.Config{Attempts: 1, Discovery: client.DiscoveryOff})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer c.Close()
-	var last client.TracedAttempt
-	ctx := client.WithTrace(t.Context(), func(a client.TracedAttempt) { last = a })
-	if _, err := c.Put(ctx, client.Key{Bucket: "carts", Name: "ann"}, client.Value{Data: []byte("milk")}, client.Write{}); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := c.FetchTrace(ctx, last, 0); last.Method != http.MethodPut || !errors.Is(err, client.ErrNoTrace) {
-		t.Errorf("%+v: %v", last, err)
 	}
 }

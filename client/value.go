@@ -103,7 +103,6 @@ type Written struct {
 	WriteID  kv.WriteID
 	ETag     string
 	// Holds names the collections that [Client.Delete] has left, such as "set, hash". [Write.Items] deletes them too.
-	// Nodes before release 0.8 do not report them.
 	Holds string
 }
 

@@ -23,7 +23,7 @@ type Watch struct {
 	Cursor string
 	// Now skips the existing keys and reports only later changes. It is ignored if Cursor is set.
 	Now bool
-	// Synced requests an event with [Event.Synced], and another after each reset. It needs release 0.5 on the nodes.
+	// Synced requests an event with [Event.Synced], and another after each reset.
 	Synced bool
 }
 
@@ -223,10 +223,7 @@ func (c *Client) getAnyKey(ctx context.Context, key Key, r Read) (Object, error)
 		return o, err
 	}
 	results, batchErr := c.Batch(ctx, []BatchRequest{{Op: BatchGet, Key: key, Context: r.Context}}, Batch{R: r.R, Monotonic: r.Monotonic})
-	switch {
-	case CodeOf(batchErr) == codeNoRoute:
-		return o, err
-	case batchErr != nil:
+	if batchErr != nil {
 		return o, batchErr
 	}
 	return results[0].Object, results[0].Err

@@ -117,7 +117,7 @@ class _BaseClient(_Store[R], ABC):
         """Derive a token for an end user from this client's token. It lasts at most an hour. The rate is in requests per second.
 
         max_value limits the size of a written value, and byte_rate the bytes per second. no_overrides refuses requests that choose
-        their own quorums, durability or TTL. Nodes before release 0.6 refuse these three.
+        their own quorums, durability or TTL.
         """
         body = {"role": role, "bucket": bucket, "prefix": encode_text(prefix), "ttl": format_duration(ttl), "rate": rate}
         body |= {"max_value": max_value or None, "byte_rate": byte_rate or None, "no_overrides": no_overrides or None}

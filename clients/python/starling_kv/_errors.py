@@ -41,8 +41,6 @@ def parse_error(status: int, body: dict[str, Any], is_write: bool) -> StarlingEr
     if is_write:
         error.outcome = body.get("outcome", "unknown" if status >= 500 else "not_applied")
     error.retryable = status in (429, 502, 503, 504) or (status >= 500 and error.outcome != "not_applied")
-    if error.code == "no_route":
-        error.message += " (this client needs Starling 0.5 or later)"
     return error
 
 

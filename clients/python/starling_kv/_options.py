@@ -48,7 +48,7 @@ class WriteOptions(_DurabilityOptions, total=False):
 
 class ChangeOptions(WriteOptions, total=False):
     ttl: Duration | None
-    """Atomically with the change, makes the whole key expire after this time. None keeps its expiry. This needs Starling 0.8."""
+    """Atomically with the change, makes the whole key expire after this time. None keeps its expiry."""
 
 
 class _ValueOptions(_DurabilityOptions, total=False):
@@ -69,7 +69,7 @@ class _Conditions(TypedDict, total=False):
 
 class UpdateOptions(_ValueOptions, _Conditions, total=False):
     keep_ttl: bool
-    """Keeps the key's expiry time, or its lack of one, so that ttl applies only to a new key. This needs Starling 0.7.
+    """Keeps the key's expiry time, or its lack of one, so that ttl applies only to a new key.
 
     It is the default unless ttl is set. With False and no ttl, the value expires only if its bucket has a TTL.
     """

@@ -15,7 +15,7 @@ export interface TokenScope {
   ttl?: Duration;
   /** The maximum number of requests per second. */
   rate?: number;
-  /** The size of the largest value that may be written, in bytes. Nodes before release 0.6 refuse this and the following limits. */
+  /** The size of the largest value that may be written, in bytes. */
   maxValue?: number;
   /** The maximum number of bytes per second, for requests and responses together. At least 1024. */
   byteRate?: number;

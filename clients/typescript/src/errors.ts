@@ -41,8 +41,7 @@ export interface ErrorJSON {
 export function parseError(status: number, body: ErrorJSON, isWrite: boolean): StarlingError {
   const outcome = isWrite ? (body.outcome ?? (status >= 500 ? "unknown" : "not_applied")) : undefined;
   const retryable = [429, 502, 503, 504].includes(status) || (status >= 500 && outcome !== "not_applied");
-  const message = body.code === "no_route" ? `${body.message} (this client needs Starling 0.5 or later)` : body.message;
-  return new StarlingError(body.code, message, { status, outcome, retryable, requests: body.requests, final: body.final });
+  return new StarlingError(body.code, body.message, { status, outcome, retryable, requests: body.requests, final: body.final });
 }
 
 /** Reads the body of an error response, which may come from a proxy instead of a node. */

@@ -60,7 +60,7 @@ export interface WriteOptions extends RequestOptions {
 }
 
 export interface ChangeOptions extends WriteOptions, Pick<GetOptions, "sloppy"> {
-  /** Atomically with the change, makes the whole key expire after this time. Without it, the expiry stays. This needs Starling 0.8. */
+  /** Atomically with the change, makes the whole key expire after this time. Without it, the expiry stays. */
   ttl?: Duration;
 }
 
@@ -97,7 +97,7 @@ export interface DeleteOptions extends ReplaceOptions {
 
 export interface UpdateOptions extends RequestOptions, Conditions, Pick<PutOptions, "w" | "sync" | "sloppy" | "ttl"> {
   /**
-   * Keeps the key's expiry time, or its lack of one, so that `ttl` applies only to a new key. This needs Starling 0.7.
+   * Keeps the key's expiry time, or its lack of one, so that `ttl` applies only to a new key.
    * It is the default unless `ttl` is set. With false and no `ttl`, the value expires only if its bucket has a TTL.
    */
   keepTTL?: boolean;

@@ -111,7 +111,7 @@ export function formatValueHeaders(value: FullValue): Record<string, string | un
 }
 
 export function parseAttributes(value: ValueJSON) {
-  // Events from release 0.5 have the encoding among the metadata.
+  // Events repeat the encoding among the metadata.
   const { "Content-Encoding": encoding, ...meta } = value.meta ?? {};
   return {
     contentType: value.content_type, contentEncoding: value.content_encoding ?? (encoding as string | undefined), meta,

@@ -52,8 +52,6 @@ function content(page) {
 
 // unreachableNotice reports that the node serving this page is not responding, and links to the console on other nodes.
 function unreachableNotice() {
-  // During an upgrade, "starling console" can fail over to a node without /v1.
-  if (state.failed.code === 'no_route') return h('section', { class: 'notice bad' }, 'A node of an older release now serves this page. Reload the page to use its console.');
   return h('section', { class: 'notice bad' }, h('strong', {}, `${state.nodes?.node ?? 'The node'}, which serves this page, is not responding.`),
     state.others.length > 0 && [' Continue on ', state.others.slice(0, 5).map((n, i) => [i > 0 && ', ', h('a', { href: n.url }, n.name)]), '.']);
 }

@@ -11,12 +11,12 @@ export const nodesWithRedis = new Set();
 
 export const historyFeed = new Feed(sampleInterval, fetchHistory);
 
-// sampleAt returns the sample with index i from a node's history. Nodes of release 0.3 report neither Redis nor homes.
+// sampleAt returns the sample with index i from a node's history.
 const sampleAt = (h, i) => ({
   time: h.at[i],
   histograms: { reads: h.reads[i], writes: h.writes[i], redisLatencies: h.redis?.latencies[i] },
   counters: {
-    refused: h.refused[i], stale: h.stale[i], homeChanges: h.home_changes?.[i], commands: h.redis?.commands[i],
+    refused: h.refused[i], stale: h.stale[i], homeChanges: h.home_changes[i], commands: h.redis?.commands[i],
     redisReads: h.redis?.reads[i], redisWrites: h.redis?.writes[i], errors: h.redis?.errors[i], failures: h.redis?.failures[i],
   },
   gauges: { owed: h.owed[i], connections: h.redis?.connections[i], blocked: h.redis?.blocked[i] },

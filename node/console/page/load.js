@@ -32,7 +32,7 @@ function charts(state) {
         draw('Rejected or failed requests per second', { requests: perSecond('refused') }),
         draw('Stale replica replies per second', { replies: perSecond('stale') }))),
     h('section', { class: 'stack', id: 'redis' }, h('h2', { class: 'part' }, 'Redis'),
-      withoutRedis.length > 0 && h('p', { class: 'muted' }, `There are no Redis statistics from ${joinNames(withoutRedis)}. A node reports them if it has a Redis port and runs release 0.4 or later.`),
+      withoutRedis.length > 0 && h('p', { class: 'muted' }, `There are no Redis statistics from ${joinNames(withoutRedis)}. A node reports them if it has a Redis port.`),
       withoutRedis.length < chosen.length && [
         draw('Commands per second', { reads: perSecond('redisReads'), writes: perSecond('redisWrites'), all: perSecond('commands') }, { width: fullWidth }),
         halves(drawLatency('Command latency', 'redisLatencies'),

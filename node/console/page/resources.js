@@ -44,7 +44,7 @@ function compactionText(result) {
 
 function resourceRow(node, state) {
   const machine = node.repairs?.machine;
-  const used = machine?.resources; // absent if the node is down or runs release 0.3
+  const used = machine?.resources; // absent if the node is down
   const low = machine?.disk_free_bytes < machine?.disk_least_bytes;
   return [
     node.name,
@@ -52,7 +52,7 @@ function resourceRow(node, state) {
     machine ? [low && [statusIcon('bad'), ' '], bytes(machine.disk_free_bytes), used?.disk_total_bytes > 0 && ` of ${bytes(used.disk_total_bytes)}`] : '–',
     used ? bytes(used.memory_bytes) : '–',
     used ? `${count(used.http_connections)} HTTP, ${count(used.redis_connections)} Redis` : '–',
-    h('span', { class: 'outcome' }, h('span', { class: 'muted' }, compactionText(compactions.get(node.name)) ?? (!used && (machine ? 'runs an older release' : 'not responding'))),
+    h('span', { class: 'outcome' }, h('span', { class: 'muted' }, compactionText(compactions.get(node.name)) ?? (!used && 'not responding')),
       used && h('button', { disabled: compacting, 'aria-label': `Compact ${node.name}`, onclick: () => compact([node.name], state) }, 'Compact')),
   ];
 }

@@ -75,7 +75,6 @@ export class Replica {
   readonly #unsaved = new Map<Edit, string>();
   // A random ID for each call of flush that waits for the change feed to catch up.
   readonly #catchUps = new Set<string>();
-  #leaderCanCatchUp = true;
   #connection: Connection = { state: "connecting" };
   #synchronizer?: Synchronizer;
   #stopped?: Promise<void>;
@@ -317,11 +316,10 @@ export class Replica {
   // Waits until the device knows which of its retained values the server had removed before this call.
   async #awaitRemovals(canSkip: () => boolean, signal?: AbortSignal): Promise<void> {
     const id = crypto.randomUUID();
-    const hasCaughtUp = () => !this.#catchUps.has(id) || !this.#leaderCanCatchUp;
     this.#catchUps.add(id);
     try {
       this.#requestCatchUps();
-      await this.#waitUntil(() => (hasCaughtUp() && this.#knowsRemovals()) || canSkip(), signal);
+      await this.#waitUntil(() => (!this.#catchUps.has(id) && this.#knowsRemovals()) || canSkip(), signal);
     } finally {
       this.#catchUps.delete(id);
     }
@@ -434,7 +432,6 @@ export class Replica {
         this.#finishCatchUps(ids);
       },
     });
-    this.#leaderCanCatchUp = true;
     this.#requestCatchUps();
     await this.#synchronizer.run();
     this.#synchronizer = undefined;
@@ -450,7 +447,6 @@ export class Replica {
         // The state must not say "live" before the changes from earlier messages have been loaded.
         this.#table.reload([]).then(() => {
           if (this.#synchronizer || this.#closing.signal.aborted) return;
-          this.#leaderCanCatchUp = message.canCatchUp ?? false;
           this.#setConnection(message.connection);
           // The sender may be a new leader, which has not received the requests.
           if (message.connection.state === "connecting") this.#requestCatchUps();

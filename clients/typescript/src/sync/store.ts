@@ -17,8 +17,8 @@ export interface Connection {
 /** A Message goes from one tab to all others that use the same store. */
 export type Message =
   | { type: "changed"; keys: string[] }
-  // A leader of release 0.5 ignores "catchUp", and does not set canCatchUp.
-  | { type: "connection"; connection: Connection; canCatchUp?: boolean }
+  // Without canCatchUp, a tab of release 0.8 would not wait for "caughtUp".
+  | { type: "connection"; connection: Connection; canCatchUp: true }
   | { type: "catchUp"; ids: string[] }
   | { type: "caughtUp"; ids: string[] }
   | { type: "opened" }
