@@ -124,7 +124,7 @@ func (s changeSource) fetchChangePage(ctx context.Context, o Member, wants []bac
 	defer cancel()
 	body, err := s.network.Put(ctx, o.URL+"/backup/changes", backup.AppendChangeWants(nil, wants))
 	if _, refused := errors.AsType[*kv.Error](err); refused && !IsRetryable(err) {
-		// Release 0.5 lacks the route, also when it only forwards the request. Whole leaves are right after any other refusal too.
+		// Reading the whole leaves gives the right result, whatever the node has refused.
 		for _, w := range wants {
 			page.Whole = append(page.Whole, w.Want)
 		}

@@ -8,18 +8,20 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// A node of release 0.5 cannot continue within a leaf, and sends it again from the start.
-func TestHeavyLeafOfOldNodeIsReadOnce(t *testing.T) {
+// A leaf that exceeds a chunk needs several requests, each of which continues behind the last record.
+func TestHeavyLeafIsReadOnce(t *testing.T) {
 	const items = 20
 	key, value := kv.Key{Bucket: "b", Name: "large", Kind: kv.CollectionKinds()[0]}, make([]byte, ReadChunkBytes/8)
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Query().Has("after") {
-			http.Error(w, `{"code":"bad_request","message":"unknown parameter"}`, http.StatusBadRequest)
-			return
+		first := 0
+		if after, err := schema.ParseAfter(r.URL.Query().Get("after")); err == nil {
+			first, _ = strconv.Atoi(after.Item)
+			first++
 		}
-		for i := range items {
+		for i := first; i < items; i++ {
 			item := key
 			item.Item = strconv.Itoa(i)
 			_, _ = w.Write(backup.AppendSent(nil, item, 1, value))

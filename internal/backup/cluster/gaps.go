@@ -43,8 +43,7 @@ func (s *router) listOwners(partition int) []string {
 	return s.cluster.Layout.Partitions[partition]
 }
 
-// markGaps sets Unread, Lost, NoQuorum and HasOwnN in the summaries of snapshots that were just taken. It uses the reports that starling
-// doctor reads, so it also works with nodes of release 0.5.
+// markGaps sets Unread, Lost, NoQuorum and HasOwnN in the summaries of snapshots that were just taken.
 func (s *Client) markGaps(ctx context.Context, summaries []backup.Summary) error {
 	wasRead := make(map[string]bool)
 	for i := range summaries {
@@ -122,13 +121,7 @@ func collectSmallerN(reports map[string]*schema.RepairState) (factors bucket.Fac
 }
 
 // reportBackup tells the nodes about a finished backup or restore point, and reports whether any has recorded it.
-func (s *Client) reportBackup(ctx context.Context, full schema.BackupInfo, gaps backup.Gaps) bool {
-	basic := schema.BackupInfo{Time: full.Time, Complete: full.Complete}
-	full.Lost, full.Unread, full.Inconsistent = len(gaps[backup.GapLost]), len(gaps[backup.GapUnread]), len(gaps[backup.GapInconsistent])
-	recorded := s.broadcastJSON(ctx, "/backup/made", full)
-	if full != basic && recorded < len(s.ReachableMembers()) { // release 0.5 refuses the counts, and other nodes ignore a repetition
-		basic.Complete = basic.Complete && len(gaps) == 0
-		recorded += s.broadcastJSON(ctx, "/backup/made", basic)
-	}
-	return recorded > 0
+func (s *Client) reportBackup(ctx context.Context, info schema.BackupInfo, gaps backup.Gaps) bool {
+	info.Lost, info.Unread, info.Inconsistent = len(gaps[backup.GapLost]), len(gaps[backup.GapUnread]), len(gaps[backup.GapInconsistent])
+	return s.broadcastJSON(ctx, "/backup/made", info) > 0
 }

@@ -12,8 +12,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/base/deadline"
@@ -46,16 +44,16 @@ func (s *Client) AnnounceRestore(ctx context.Context, head schema.RestoreHeader)
 }
 
 // ProbeMembers sends an empty dry run to all reachable members. It returns the backups that were restored into the
-// cluster before, and whether another restore has suspended garbage collection. It fails if a member is too old for this command.
-func (s *Client) ProbeMembers(ctx context.Context) (restored []schema.RestoredBackup, suspended bool, err error) {
+// cluster before, and whether another restore has suspended garbage collection.
+func (s *Client) ProbeMembers(ctx context.Context) (restored []schema.RestoredBackup, suspended bool) {
 	ctx, cancel := withTimeout(ctx, broadcastTimeout)
 	defer cancel()
 	var mu sync.Mutex
-	var requests errgroup.Group
+	var requests sync.WaitGroup
 	for _, o := range s.ReachableMembers() {
-		requests.Go(func() error {
+		requests.Go(func() {
 			var got schema.RestoreResult
-			err := s.PutJSON(ctx, o.URL+"/backup/records?dry_run=true", []byte("{}"), &got)
+			_ = s.PutJSON(ctx, o.URL+"/backup/records?dry_run=true", []byte("{}"), &got) // the restore itself deals with a failure
 			mu.Lock()
 			defer mu.Unlock()
 			suspended = suspended || got.WasRestoring
@@ -64,14 +62,10 @@ func (s *Client) ProbeMembers(ctx context.Context) (restored []schema.RestoredBa
 					restored = append(restored, r)
 				}
 			}
-			if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeBadRequest {
-				return fmt.Errorf("%s runs release 0.3 or older, which is too old for this command: upgrade all nodes to 0.4 first", o.Name)
-			}
-			return nil // the restore itself deals with any other failure
 		})
 	}
-	err = requests.Wait()
-	return restored, suspended, err
+	requests.Wait()
+	return restored, suspended
 }
 
 // broadcastJSON sends the same JSON document to all reachable members, and returns how many accepted it.

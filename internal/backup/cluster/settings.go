@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"strconv"
 	"time"
 
 	"github.com/starling-kv/starling/internal/setting"
@@ -29,8 +28,6 @@ func (s *Client) FetchSettings(ctx context.Context) setting.Values {
 	for _, r := range reports {
 		if r.Settings.Shared != nil {
 			all = append(all, r.Settings.Shared)
-		} else if r.DefaultN > 0 { // releases before 0.6 report no other setting
-			all = append(all, setting.Values{"default-n": strconv.Itoa(r.DefaultN)})
 		}
 	}
 	if len(reports) > 0 {

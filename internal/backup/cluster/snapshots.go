@@ -38,7 +38,7 @@ func (s *router) startLeases(ctx context.Context) (held *heldSnapshots, release 
 	var renewing sync.WaitGroup
 	renewing.Go(func() {
 		for deadline.Sleep(ctx, renewalInterval) == nil {
-			held.postToAll(ctx, held.leaseParam) // release 0.5 refuses the parameter, and keeps the snapshot
+			held.postToAll(ctx, held.leaseParam)
 		}
 	})
 	return held, func() {
@@ -48,13 +48,17 @@ func (s *router) startLeases(ctx context.Context) (held *heldSnapshots, release 
 	}
 }
 
-// takeSnapshots requests Merkle trees and snapshots from o. params holds query parameters that release 0.5 may refuse.
+// takeSnapshots requests Merkle trees and snapshots from o. params holds further query parameters. A node that cannot take a
+// snapshot because its disk is unwritable is read without one.
 func (h *heldSnapshots) takeSnapshots(
 	ctx context.Context, o Member, wants []backup.Want, params string, unwritable bool,
 ) (schema.BackupTrees, error) {
 	got, err := h.router.requestTrees(ctx, o, wants, "&snapshot=true"+params+h.leaseParam)
-	if refusal, refused := errors.AsType[*kv.Error](err); refused && (refusal.Code == kv.CodeBadRequest || unwritable) {
-		got, err = h.router.fetchSnapshot(ctx, o, wants, unwritable)
+	if _, refused := errors.AsType[*kv.Error](err); refused && unwritable {
+		got, err = h.router.fetchTrees(ctx, o, wants)
+		for i := range got.Partitions {
+			got.Partitions[i].Unsettled = true
+		}
 	}
 	var held []backup.Want
 	for _, p := range got.Partitions {

@@ -177,20 +177,6 @@ func (s *router) requestTrees(ctx context.Context, o Member, wants []backup.Want
 	return got, err
 }
 
-// fetchSnapshot requests Merkle trees together with a snapshot. A node that cannot take one because its disk is
-// unwritable is read without a snapshot.
-func (s *router) fetchSnapshot(ctx context.Context, o Member, wants []backup.Want, unwritable bool) (got schema.BackupTrees, err error) {
-	got, err = s.requestTrees(ctx, o, wants, "&snapshot=true")
-	if _, refused := errors.AsType[*kv.Error](err); !refused || !unwritable {
-		return got, err
-	}
-	got, err = s.fetchTrees(ctx, o, wants)
-	for i := range got.Partitions {
-		got.Partitions[i].Unsettled = true
-	}
-	return got, err
-}
-
 // queryPartitions fetches the Merkle trees of the partitions, each from its first reachable replica.
 func (s *Client) queryPartitions(ctx context.Context, partitions []int, fetch treeFetcher) ([]backup.Summary, error) {
 	if err := s.recheckFailedMembers(ctx, partitions); err != nil {
@@ -440,27 +426,18 @@ type recordCursor struct {
 	*Client
 
 	wants []backup.Want
-	// repeating is true while a node sends the first leaf again, up to the record wants[0].After.
-	repeating bool
 }
-
-// errCursorLost can occur only without a snapshot.
-var errCursorLost = fmt.Errorf("%w, and the record behind which to continue has been removed", errUnsettled)
 
 func newRecordCursor(s *Client, wants []backup.Want) *recordCursor {
 	return &recordCursor{Client: s, wants: slices.Clone(wants)}
 }
 
-// openRest requests the remaining records. A large collection is one leaf, so the request continues behind the last record. A node of
-// release 0.5 refuses that, and sends the whole leaf again. The idle timeout is long, because a node pauses for its clients.
+// openRest requests the remaining records. A large collection is one leaf, so the request continues behind the last record.
+// The idle timeout is long, because a node pauses for its clients.
 func (r *recordCursor) openRest(ctx context.Context, o Member) (io.ReadCloser, error) {
 	target := o.URL + "/backup/records" + wantsQuery(r.wants)
 	if after := r.wants[0].After; after != (kv.Key{}) {
-		body, err := r.network.Open(ctx, RequestTimeout, target+"&after="+schema.FormatAfter(after))
-		if _, isRefused := errors.AsType[*kv.Error](err); !isRefused {
-			return body, err
-		}
-		r.repeating = true
+		target += "&after=" + schema.FormatAfter(after)
 	}
 	return r.network.Open(ctx, RequestTimeout, target)
 }
@@ -477,8 +454,6 @@ func (r *recordCursor) readChunk(ctx context.Context, o Member) (out []backup.Re
 	for size := 0; size < ReadChunkBytes; {
 		record, err := records.NextSent()
 		switch {
-		case errors.Is(err, io.EOF) && r.repeating:
-			return out, errCursorLost
 		case errors.Is(err, io.EOF):
 			r.wants = nil
 			return out, nil
@@ -487,11 +462,8 @@ func (r *recordCursor) readChunk(ctx context.Context, o Member) (out []backup.Re
 		case err != nil:
 			return out, err
 		}
-		if known, err := r.advanceTo(record.Key); known || err != nil {
-			if err != nil {
-				return nil, err
-			}
-			continue
+		if err := r.advanceTo(record.Key); err != nil {
+			return nil, err
 		}
 		record.Raw = bytes.Clone(record.Raw)
 		out, size = append(out, record), size+len(record.Raw)
@@ -499,28 +471,21 @@ func (r *recordCursor) readChunk(ctx context.Context, o Member) (out []backup.Re
 	return out, nil
 }
 
-// advanceTo moves the cursor to a record that has just arrived, and reports whether the record is a
-// duplicate. Replicas send Merkle leaves in order, so all leaves before the one that contains key are
-// complete. advanceTo removes those leaves from r.wants.
-func (r *recordCursor) advanceTo(key kv.Key) (known bool, err error) {
+// advanceTo moves the cursor to a record that has just arrived. Replicas send Merkle leaves in order, so all leaves before
+// the one that contains key are complete. advanceTo removes those leaves from r.wants.
+func (r *recordCursor) advanceTo(key kv.Key) error {
 	for partition := r.PartitionOf(key); len(r.wants) > 0; {
 		w := &r.wants[0]
 		inPartition := w.Partition == partition && len(w.Leaves) > 0
-		inLeaf := inPartition && w.Leaves[0] == key.Leaf()
 		switch {
-		case inLeaf && (r.repeating || key == w.After):
-			r.repeating = key != w.After
-			return true, nil
-		case inLeaf:
+		case inPartition && w.Leaves[0] == key.Leaf():
 			w.After = key
-			return false, nil
-		case r.repeating:
-			return false, errCursorLost
+			return nil
 		case inPartition:
 			w.Leaves = w.Leaves[1:]
 		default:
 			r.wants = r.wants[1:]
 		}
 	}
-	return false, fmt.Errorf("the node sent %v, which was not requested", key)
+	return fmt.Errorf("the node sent %v, which was not requested", key)
 }

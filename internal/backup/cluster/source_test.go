@@ -105,7 +105,11 @@ func newRecordServer(t *testing.T, records, broken int) *httptest.Server {
 			look := schema.PartitionTree{Tree: merkle.AppendTree(nil, &empty), EarlierOwners: []string{}}
 			_ = json.NewEncoder(w).Encode(schema.BackupTrees{HashVersion: merkle.HashVersion, Partitions: []schema.PartitionTree{look}})
 		default:
-			for _, leaf := range wants[0].Leaves {
+			leaves := wants[0].Leaves
+			if r.URL.Query().Has("after") { // the first leaf has no further record
+				leaves = leaves[1:]
+			}
+			for _, leaf := range leaves {
 				sent := backup.AppendSent(nil, byLeaf[leaf], 1, value)
 				if left.Add(-1) >= 0 {
 					sent = sent[:len(sent)/2]

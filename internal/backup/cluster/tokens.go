@@ -7,7 +7,6 @@ import (
 	"fmt"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -20,9 +19,6 @@ func (s *Client) FetchAccess(ctx context.Context) (table access.Table, from Memb
 	members := s.ReachableMembers()
 	copies, err := FetchFromMembers[schema.AccessBackup](ctx, s, members, AccessPath)
 	if len(copies) == 0 {
-		if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == schema.CodeNoRoute {
-			return table, from, errors.New("--with-tokens needs release 0.6: upgrade the nodes, or leave it out")
-		}
 		return table, from, fmt.Errorf("read the access tokens: %w", cmp.Or(err, errors.New("no member responds: see starling status")))
 	}
 	for _, o := range members {

@@ -46,12 +46,6 @@ func (v *Repository) ChooseStart(ctx context.Context, now func() time.Time) (tim
 	return start, err
 }
 
-// HasFollowerSince reports whether a follower has stored a restore point after the given time.
-func (v *Repository) HasFollowerSince(ctx context.Context, since time.Time) (bool, error) {
-	ends, err := v.listRecentEnds(ctx)
-	return slices.ContainsFunc(ends, func(p Position) bool { return p.Link.Number > 0 && p.Ended.After(since) }), err
-}
-
 // overlaps reports whether the order of two points can depend on [Position.ReadAt], which the name of a segment does not show.
 func (p Position) overlaps(o Position) bool {
 	return p.Link != o.Link && !p.Oldest.After(o.Ended) && !o.Oldest.After(p.Ended)

@@ -9,7 +9,7 @@ import (
 )
 
 // Parse is like [time.ParseDuration], but also accepts a leading number of days, as in 30d, 1.5d or 1d12h. A day
-// has 24 hours. Release 0.7 refuses days, so send and store the result of [time.Duration.String] instead of text.
+// has 24 hours.
 func Parse(text string) (time.Duration, error) {
 	count, rest, hasDays := strings.Cut(text, "d")
 	if !hasDays {

@@ -157,7 +157,7 @@ func (e *examination) checkNode(n schema.Node) {
 	}
 	e.checkStore(n, report)
 	e.checkBackgroundJobs(n, report)
-	if report.Machine != nil { // nil if the node runs an older release
+	if report.Machine != nil {
 		e.checkMachine(n.Name, *report.Machine)
 		e.checkPauses(n.Name, *report.Machine)
 	}

@@ -25,6 +25,7 @@ func healthyState() State {
 			Node: name, Sync: schema.SyncState{Registered: true, Partitions: 1024}, OldestClean: &clean,
 			Machine: &schema.Machine{
 				OpenFiles: 1 << 16, FilesNeeded: 4096, DiskFree: 64e9, DiskMinimum: 2e9, Sync: 0.0011, ClockAhead: 0.002 * float64(i),
+				Uptime:            3600,
 				CertificateExpiry: now.Add(time.Hour), // must cause no warning, because the node renews its own certificate
 			},
 			Backup: &schema.BackupInfo{Time: now.Add(-6 * time.Hour), Complete: true},
@@ -137,10 +138,6 @@ func TestExamine(t *testing.T) {
 			"mount its disk and start it; or, if the disk is lost, start it with --rejoin-empty": func(s *State) {
 			killNode(s, 2)
 			s.Repairs["n1"].Machine.NameConflicts = []string{"n3"}
-		},
-		"WARN  reads may miss writes, because default-n is 1 on n2 and 3 on n1: give all nodes the same default-n": func(s *State) {
-			change(s, "n1", func(r *schema.RepairState) { r.DefaultN = 3 })
-			change(s, "n2", func(r *schema.RepairState) { r.DefaultN = 1 }) // n3 runs release 0.3, and reports none
 		},
 		"WARN  the clock of n2 is 2m0s behind: correct it, and enable NTP": func(s *State) { s.Nodes[1].ClockOffset = -120.2 },
 		"WARN  the certificate of n2 expires in 23 h: write a new one to /etc/starling/cert.pem": func(s *State) {
@@ -257,20 +254,6 @@ func TestWorstFirst(t *testing.T) {
 	}
 	if want := []Row{RequestsRefused, NodeDown, NodeDown, OpenFiles, ""}; !slices.Equal(rows, want) {
 		t.Errorf("%v, want %v", rows, want)
-	}
-}
-
-// A node of an older release sends no report about its machine (disk, open files and so on). That must cause
-// no finding.
-func TestPreviousRelease(t *testing.T) {
-	s := healthyState()
-	for name, r := range s.Repairs {
-		r.Machine, r.Backup = nil, nil
-		s.Repairs[name] = r
-	}
-	s.Layout.Copies = schema.Copies{}
-	if found := Examine(s, now); len(found) != 1 || found[0].Level != OK {
-		t.Errorf("%v", found)
 	}
 }
 

@@ -20,11 +20,10 @@ const keepRunning = "keep the other nodes running; starling cluster shows the pr
 // retrySoon is the remedy for findings about a node that has just started.
 const retrySoon = "run starling doctor again in a few seconds"
 
-// hasJustStarted reports whether a node has been running for less than settlingTime. Nodes of release 0.3
-// report no uptime, and never count as just started.
+// hasJustStarted reports whether a node has been running for less than settlingTime.
 func (e *examination) hasJustStarted(name string) bool {
 	m := e.Repairs[name].Machine
-	return m != nil && m.Uptime > 0 && fromSeconds(m.Uptime) < settlingTime
+	return m != nil && fromSeconds(m.Uptime) < settlingTime
 }
 
 // FindLost returns the partitions whose data any node reports as lost, in ascending order, and when the first

@@ -3,7 +3,6 @@ package doctor
 import (
 	"maps"
 	"slices"
-	"strconv"
 	"strings"
 	"unicode"
 
@@ -74,19 +73,11 @@ func (e *examination) checkSharedSettings() {
 func (e *examination) groupBySetting(name string) map[string][]string {
 	nodes := make(map[string][]string)
 	for _, node := range slices.Sorted(maps.Keys(e.Repairs)) {
-		if value, ok := readSharedSettings(e.Repairs[node]).Lookup(name); ok {
+		if value, ok := setting.Values(e.Repairs[node].Settings.Shared).Lookup(name); ok {
 			nodes[value] = append(nodes[value], node)
 		}
 	}
 	return nodes
-}
-
-// readSharedSettings returns a node's shared settings. Releases before 0.6 report only default-n.
-func readSharedSettings(report schema.RepairState) setting.Values {
-	if report.Settings.Shared == nil && report.DefaultN != 0 {
-		return setting.Values{"default-n": strconv.Itoa(report.DefaultN)}
-	}
-	return report.Settings.Shared
 }
 
 // describeGroups returns a text such as "1 on n2 and 3 on n1, n3".

@@ -15,7 +15,7 @@ import (
 //
 // CheckStop examines the other replicas of the named node's partitions. It examines each whole preference
 // list, not only the first n entries, because a request may choose any n. A replica that has not reported its
-// state counts as down. CheckStop uses only fields that nodes of release 0.3 report too.
+// state counts as down.
 func CheckStop(s State, name string) schema.StopVerdict {
 	c := &stopCheck{State: s, target: name, reasons: []schema.StopReason{}}
 	c.run()

@@ -94,8 +94,6 @@ func explainPeerError(err error) error {
 	switch e, isReply := errors.AsType[*kv.Error](err); {
 	case !isReply:
 		return fmt.Errorf("%w; check --from and --peer-ca", err)
-	case e.Code == "no_route":
-		return newRefusal("its release does not support links: upgrade every node")
 	case e.Code == kv.CodeNoAccess || e.Code == kv.CodeLacksRole:
 		return newRefusal("%s; --peer-token-file needs an admin token of that cluster", e.Message)
 	}

@@ -14,7 +14,7 @@ const (
 
 // RewindResult is the response to PUT /backup/rewind.
 type RewindResult struct {
-	Atomic bool         `json:"atomic"` // all nodes run a release that can apply a step atomically
+	Atomic bool         `json:"atomic"` // always true; the commands of release 0.8 check it
 	Now    int64        `json:"now"`    // the time by which the node judges expiries, in Unix milliseconds
 	Steps  []RewindStep `json:"steps"`  // in the order of the request
 }

@@ -15,7 +15,6 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/base/duration"
 	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -191,15 +190,6 @@ Examples:
   starling token create --role metrics --ttl never --secret-file secret > metrics.token`
 }
 
-// formatTTL writes a duration without days, which nodes of release 0.7 refuse. It leaves other text for the node
-// to interpret.
-func formatTTL(text string) string {
-	if d, err := duration.Parse(text); err == nil && strings.Contains(text, "d") {
-		return d.String()
-	}
-	return text
-}
-
 // Run creates an access token.
 func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	body := map[string]any{"role": c.Role}
@@ -207,7 +197,7 @@ func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
 		body["buckets"] = c.Bucket
 	}
 	if c.TTL != "" {
-		body["ttl"] = formatTTL(c.TTL)
+		body["ttl"] = c.TTL
 	}
 	if c.Label != "" {
 		body["label"] = c.Label
@@ -259,16 +249,9 @@ Examples:
 
 // Run derives a token.
 func (c *tokenDeriveCmd) Run(ctx context.Context, env *base.Env) error {
-	body := map[string]any{"role": c.Role, "bucket": c.Bucket, "prefix": jsontext.Text(c.Prefix), "ttl": formatTTL(c.TTL), "rate": c.Rate}
-	// Release 0.5 refuses these fields, so send only those that are set.
-	if c.MaxValue != 0 {
-		body["max_value"] = c.MaxValue
-	}
-	if c.ByteRate != 0 {
-		body["byte_rate"] = c.ByteRate
-	}
-	if c.NoOverrides {
-		body["no_overrides"] = c.NoOverrides
+	body := map[string]any{
+		"role": c.Role, "bucket": c.Bucket, "prefix": jsontext.Text(c.Prefix), "ttl": c.TTL, "rate": c.Rate,
+		"max_value": c.MaxValue, "byte_rate": c.ByteRate, "no_overrides": c.NoOverrides,
 	}
 	var out schema.DerivedToken
 	if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodPost, "/tokens/derive", body, &out); err != nil {

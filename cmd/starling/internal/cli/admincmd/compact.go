@@ -11,7 +11,6 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/base/deadline"
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -93,11 +92,6 @@ func (c *CompactCmd) compactNode(ctx context.Context, env *base.Env, o base.Admi
 		target += "?force=true"
 	}
 	err = base.CallJSON(ctx, http.MethodPost, target, &state)
-	if reported, ok := errors.AsType[*kv.Error](err); ok && reported.Code == schema.CodeNoRoute {
-		return state, errors.New("the node runs a release that cannot compact on request: upgrade it")
-	} else if ok && c.Force && reported.Code == kv.CodeBadRequest {
-		return state, errors.New("the node runs a release without --force: upgrade it")
-	}
 	before, report := state.Before, base.NewWaitReporter(env)
 	for err == nil && state.Running {
 		report("compacting " + o.Name)

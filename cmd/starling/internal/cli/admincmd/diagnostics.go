@@ -21,7 +21,6 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/diagnostics/hotkeys"
 	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -215,9 +214,6 @@ func (f diagnosticFlags) fetchReport(ctx context.Context, path string, into any)
 		err = base.GetJSON(ctx, first.URL+"/node/"+url.PathEscape(f.Node)+path+"&self=true", into)
 	} else {
 		err = base.GetJSON(ctx, first.URL+path, into)
-	}
-	if reported, ok := errors.AsType[*kv.Error](err); ok && reported.Code == schema.CodeNoRoute {
-		return errors.New("the node runs a release without this report: upgrade it, or choose another with --endpoint or --node")
 	}
 	return base.StripErrorCode(err)
 }

@@ -103,8 +103,7 @@ func isTransient(err error) bool {
 	return base.ExitCode(err) == base.ExitNoResponse || ok && refused.Code == kv.CodeNotReady
 }
 
-// fetchVerdict collects the state of the nodes and decides locally whether the node may be stopped. It does
-// not call /ok-to-stop, so that the command also works when the nodes run a release without that route.
+// fetchVerdict collects the state of the nodes and decides locally whether the node may be stopped.
 func (c *clusterOKToStopCmd) fetchVerdict(ctx context.Context) (schema.StopVerdict, error) {
 	cluster, err := c.FetchCluster(ctx)
 	if s, isStandby := detectStandby(ctx, c.ClusterFlags, err); isStandby && (s.Promoted == nil || c.Self) { // no quorum needs it
@@ -231,12 +230,9 @@ func (c *clusterConfirmStartCmd) Run(ctx context.Context, env *base.Env) error {
 	if err := base.GetJSON(ctx, node.URL+"/repairs", &state); err != nil {
 		return err
 	}
-	switch {
-	case state.Sync.Registered:
+	if state.Sync.Registered {
 		base.Printf(env.Stdout, "%s already serves its data\n", c.Node)
 		return nil
-	case state.Copies == nil:
-		return fmt.Errorf("%s runs a release without this command: upgrade it first", c.Node)
 	}
 	if err := c.requireConfirmation(env, "Does "+c.Node+" run on the disk that it last ran on, and not on a snapshot or a copy?"); err != nil {
 		return err

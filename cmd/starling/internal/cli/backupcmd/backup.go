@@ -95,9 +95,6 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return base.ExplainRefusal(ctx, err)
 	}
-	if c.Full {
-		noteFollower(ctx, env, v, m)
-	}
 	return c.printResult(ctx, env, v, m)
 }
 
@@ -326,10 +323,7 @@ func (c *backupRestoreCmd) restore(
 	}
 	target.SetRestoreSource(options.Manifest, options.Deleted)
 	target.Into, target.DryRun, target.NonAtomic = options.TargetBucket, c.DryRun, c.NonAtomic
-	restored, suspended, err := target.ProbeMembers(ctx)
-	if err != nil {
-		return out, err
-	}
+	restored, suspended := target.ProbeMembers(ctx)
 	if options.Newer, err = target.findNewerRestores(ctx, v, options, restored, env.Stderr); err != nil {
 		return out, err
 	}

@@ -80,11 +80,9 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 
 // explainDropError adds the remedy to the error that has ended a drop.
 func explainDropError(ctx context.Context, err error, deleted int) error {
-	switch reported, ok := errors.AsType[*kv.Error](err); {
+	switch _, ok := errors.AsType[*kv.Error](err); {
 	case ctx.Err() != nil:
 		err = errors.New("interrupted")
-	case ok && reported.Code == schema.CodeNoRoute:
-		return errors.New("a node runs a release that cannot delete keys in bulk: upgrade all nodes, and run the same command again")
 	case ok && deleted == 0 && !cluster.IsRetryable(err): // there is nothing to resume, and the node has named the remedy
 		return base.StripErrorCode(err)
 	}

@@ -5,13 +5,10 @@ import (
 	"errors"
 	"io"
 	"net/url"
-	"slices"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup"
-	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/backup/repository"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -60,27 +57,14 @@ func (s *Cluster) findNewerRestores(
 		base.Printf(warnings, "warning: the older backup %s was restored here before, so data that was deleted between the two "+
 			"backups may remain: to avoid that, start with an empty cluster, and restore the newer backup first\n", olderID)
 	}
-	s.warnAboutOldNodes(ctx, v, o, warnings)
 	return newer, explainOlderRestore(warnings, o, newerID)
-}
-
-// warnAboutOldNodes warns if a newer backup may have been restored into nodes that cannot remember it.
-func (s *Cluster) warnAboutOldNodes(ctx context.Context, v *repository.Repository, o repository.RestoreOptions, to io.Writer) {
-	remembers := func(m cluster.Member) bool { return m.Self.Release != "" && m.Self.Release != release.V05.String() }
-	if o.TargetBucket != "" || o.Cluster == s.ID() || slices.ContainsFunc(s.ReachableMembers(), remembers) {
-		return
-	}
-	if latest, err := v.Choose(ctx, ""); err == nil && latest.Time.After(o.Time) {
-		base.Printf(to, "warning: these nodes are older than release 0.6, so if a newer backup was restored here, "+
-			"data that was deleted between the two backups returns\n")
-	}
 }
 
 // explainOlderRestore says what it means for a restore that the given newer backup, if any, was restored before.
 func explainOlderRestore(to io.Writer, o repository.RestoreOptions, newerID string) error {
 	switch {
 	case newerID == "" && o.OnlyLost:
-		return base.Usagef("--only-lost fills the gaps of a newer backup: restore that one first, with all nodes on release 0.6")
+		return base.Usagef("--only-lost fills the gaps of a newer backup: restore that one first")
 	case newerID == "":
 	case o.Deleted && !o.OnlyLost:
 		base.Printf(to, "warning: --deleted without --only-lost also restores the data that was deleted before the newer backup %s\n", newerID)

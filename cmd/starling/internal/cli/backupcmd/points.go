@@ -112,14 +112,6 @@ func warnOfClocks(env *base.Env, history repository.History) {
 	}
 }
 
-// noteFollower says what a full backup means for a running follower, whose release the repository does not show.
-func noteFollower(ctx context.Context, env *base.Env, v *repository.Repository, m *backup.Manifest) {
-	if isRunning, _ := v.HasFollowerSince(ctx, m.Time.Add(-repository.MaxPointAge)); isRunning { // the backup is stored in any case
-		base.Printf(env.Stderr, "warning: a follower uses this repository. If it runs release 0.6, it ignores this backup and keeps building "+
-			"on any damaged files: replace it with this release. Later releases start a new chain by themselves.\n")
-	}
-}
-
 // noteDamage records the losses among the failures of a read of m, so that the list shows them and nothing new builds on them.
 func noteDamage(ctx context.Context, env *base.Env, v *repository.Repository, m *backup.Manifest, failures []repository.Failure) {
 	if !slices.ContainsFunc(failures, func(f repository.Failure) bool { return repository.IsLost(f.Err) }) {

@@ -217,14 +217,11 @@ func (r *rewinder) selectBucket(ctx context.Context, present bucketProperties) (
 		b = present.get(b.Bucket)
 	}
 	o.Policy, r.isLinearizable = parsePolicy(b), present.has(b.Bucket) && b.Home != nil && *b.Home
-	state, err := r.sendRequest(ctx, "", nil)
-	switch {
-	case err != nil:
+	if _, err := r.sendRequest(ctx, "", nil); err != nil { // a refusal should come before the undo point is stored
 		return err
-	case b.Home == nil || !*b.Home:
+	}
+	if b.Home == nil || !*b.Home {
 		return r.requireStoppedWriters("bucket " + b.Bucket + " is not linearizable")
-	case !state.Atomic:
-		return r.requireStoppedWriters("a node runs release 0.5")
 	}
 	o.IsAtomic = true
 	return nil
@@ -355,9 +352,6 @@ func (r *rewinder) tryMembers(ctx context.Context, query string, body []byte) (g
 		attempt, cancel := context.WithTimeoutCause(ctx, cluster.RequestTimeout, base.TimeoutError(cluster.RequestTimeout))
 		err := r.cluster.PutJSON(attempt, o.URL+"/backup/rewind?"+query, body, &got)
 		cancel()
-		if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == schema.CodeNoRoute {
-			continue
-		}
 		if err != nil && body != nil && r.flags.Force {
 			base.Printf(r.env.Stderr, "warning: a request to %s has failed, so the list of keys with discarded writes may be incomplete\n", o.Name)
 		}
@@ -367,5 +361,5 @@ func (r *rewinder) tryMembers(ctx context.Context, query string, body []byte) (g
 		r.cluster.RecordFailure(o.Name, err)
 		failure = err
 	}
-	return got, cmp.Or(failure, errors.New("a rewind needs a node of release 0.6 or later: upgrade at least one"))
+	return got, failure
 }

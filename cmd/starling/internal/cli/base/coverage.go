@@ -12,7 +12,7 @@ type CoverageFlags struct {
 	QuorumOnly bool `needs:"prefix,with-keys" help:"Go on while nodes are down. This can miss keys that were written with a smaller n."`
 }
 
-// QuerySuffix returns the text to append to a request's query. It is empty by default, because a node of 0.4 refuses the parameter.
+// QuerySuffix returns the text to append to a request's query.
 func (f CoverageFlags) QuerySuffix() string {
 	if !f.QuorumOnly {
 		return ""

@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"iter"
 	"slices"
@@ -144,36 +143,16 @@ func (c *ListCmd) forEachEntry(ctx context.Context, cl *client.Client, covered *
 		l.AnyN = covered
 	}
 	n := 0
-	listRest := func() error {
-		for entry, err := range c.listEntries(ctx, cl, l) {
-			if err != nil {
-				return err
-			}
-			fn(entry)
-			if n, l.After = n+1, entry.Key.Name; n == c.Limit {
-				break
-			}
+	for entry, err := range c.listEntries(ctx, cl, l) {
+		if err != nil {
+			return err
 		}
-		return nil
+		fn(entry)
+		if n++; n == c.Limit {
+			break
+		}
 	}
-	err := listRest()
-	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeBadRequest || l.AnyN == nil {
-		return err
-	}
-	// A node of release 0.5 refuses AnyN. It does not know which buckets hold such keys, so it must read all replicas.
-	if l.AnyN = nil; isLinearizable(ctx, cl, c.Bucket) {
-		return listRest()
-	}
-	l.R = "all"
-	return explainMissingReplica(listRest())
-}
-
-func explainMissingReplica(err error) error {
-	if e, ok := errors.AsType[*kv.Error](err); ok && e.R > 0 { // too few replicas have replied
-		return fmt.Errorf("%w; a key that was written with a smaller n may be only on a missing replica: "+
-			"try again when all nodes are up, or leave such keys out with --r quorum", err)
-	}
-	return err
+	return nil
 }
 
 // listEntries requests no more about each key than the flags ask for.
@@ -187,10 +166,4 @@ func (c *ListCmd) listEntries(ctx context.Context, cl *client.Client, l client.L
 	return func(yield func(client.Entry, error) bool) {
 		cl.List(ctx, c.Bucket, l)(func(key kv.Key, err error) bool { return yield(client.Entry{Key: key}, err) })
 	}
-}
-
-// isLinearizable reports whether a bucket is known to have homes, which allow only the bucket's n.
-func isLinearizable(ctx context.Context, cl *client.Client, name string) bool {
-	b, err := cl.Bucket(ctx, name)
-	return err == nil && b.Home
 }

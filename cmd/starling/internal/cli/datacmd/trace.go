@@ -74,10 +74,8 @@ func (c *traceCollector) fetchTraces(ctx context.Context) []AttemptTrace {
 
 func explainMissingTrace(a client.TracedAttempt, err error) string {
 	switch code := client.CodeOf(a.Err); {
-	case !errors.Is(err, client.ErrNoTrace):
+	case !errors.Is(err, client.ErrNoTrace) || a.Err == nil:
 		return err.Error()
-	case a.Err == nil || client.IsNotFound(a.Err):
-		return "tracing needs release 0.6: upgrade the node, or choose another one with --endpoint"
 	case code == "":
 		return a.Err.Error()
 	default:

@@ -119,9 +119,7 @@ const (
 )
 
 // retriedCodes are the errors that another attempt or another node may avoid.
-var retriedCodes = []kv.Code{
-	kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout, kv.CodeQuorumUnreached, schema.CodeNoRoute,
-}
+var retriedCodes = []kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout, kv.CodeQuorumUnreached}
 
 func connect(ctx context.Context, env *base.Env, flags base.ClusterFlags) (*cluster, error) {
 	urls, err := flags.FindEndpoints(ctx)
@@ -144,11 +142,7 @@ func (c *cluster) call(ctx context.Context, method, path string, body []byte, in
 func (c *cluster) retry(ctx context.Context, send func(url string) error) error {
 	for attempt := 1; ; attempt++ {
 		err := base.SendWithinRate(ctx, func() error { return send(c.urls[c.current]) })
-		code := codeOf(err)
-		switch {
-		case code == schema.CodeNoRoute && attempt >= min(len(c.urls), c.attempts):
-			return errors.New("the node runs a release without export and import: upgrade it, or choose another with --endpoint")
-		case attempt >= c.attempts, base.ExitCode(err) != base.ExitNoResponse && !slices.Contains(retriedCodes, code):
+		if attempt >= c.attempts || base.ExitCode(err) != base.ExitNoResponse && !slices.Contains(retriedCodes, codeOf(err)) {
 			return err
 		}
 		c.current = (c.current + 1) % len(c.urls)

@@ -242,8 +242,8 @@ func (b *batcher) readLine() error {
 
 // sendBatches imports the lines of a source in order, and passes the result of each request to report.
 //
-// A node slows down by itself, but a request may then take longer than its time limit, and a node of release 0.7 fails it
-// instead. The same request would fail again, so the retry has a quarter of the lines. Later requests grow again.
+// A node slows down by itself, but a request may then take longer than its time limit. The same request would fail again,
+// so the retry has a quarter of the lines. Later requests grow again.
 func (c *cluster) sendBatches(ctx context.Context, b *batcher, name string, report func(schema.ImportResult)) error {
 	path := "/import/" + name
 	if b.allowsParts {

@@ -4,7 +4,6 @@ package linkcmd
 import (
 	"cmp"
 	"context"
-	"errors"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -12,8 +11,6 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/link/setup"
-	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // LinkCmd implements starling link.
@@ -33,9 +30,6 @@ type commonFlags struct {
 func (f commonFlags) callAnyNode(ctx context.Context, send func(node string) error) (failure error) {
 	for _, node := range f.SeedURLs(ctx) {
 		err := send(node)
-		if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == schema.CodeNoRoute {
-			return errors.New("the node runs a release without links: upgrade every node")
-		}
 		if base.ExitCode(err) != base.ExitNoResponse {
 			return base.StripErrorCode(err)
 		}

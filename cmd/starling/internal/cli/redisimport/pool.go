@@ -6,7 +6,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
-	"strings"
 	"time"
 
 	"github.com/gomodule/redigo/redis"
@@ -83,9 +82,7 @@ func (p *pool) dial(ctx context.Context) (redis.Conn, error) {
 	conn := redis.NewConn(pooledSocket{socket, detach}, replyTimeout, replyTimeout)
 	err = authenticate(conn, p.address.User, p.address.Password)
 	if err == nil && p.noCluster {
-		if _, err = conn.Do("CLIENT", "NO-CLUSTER", "ON"); err != nil && strings.Contains(strings.ToLower(err.Error()), "unknown subcommand") {
-			err = nil // release 0.4 has no cluster mode
-		}
+		_, err = conn.Do("CLIENT", "NO-CLUSTER", "ON")
 	}
 	if err == nil && p.address.Database != 0 {
 		_, err = conn.Do("SELECT", p.address.Database)
