@@ -89,7 +89,7 @@ func TestUndeleteKeepsNewerValues(t *testing.T) {
 		r.Mine = kv.Mine{}
 		// Make the backup look as if tombstones had been garbage-collected since it was made. Reap counts the
 		// collections before the backup, and any count other than the node's own has that effect.
-		return admin.BackupRecord{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99}
+		return admin.BackupRecord{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99, Batch: &backup.KeyBatch{Count: 1, Kinds: 1}}
 	}
 	putValue(t, n, "latest/there?n=1", "new")
 	fates := n.Backups().Restore(t.Context(), []admin.BackupRecord{old("there"), old("gone")}, admin.RestoreMode{Deleted: true})
@@ -113,7 +113,7 @@ func TestUndeleteSkipsExpiredValues(t *testing.T) {
 	r, _ := kv.Record{}.Put(s, nil, 1, mint, time.Time{})
 	r, _ = r.Expire(5000, kv.Author{N: 1, Stamp: kv.Instant(2000), Session: 1, Mint: mint})
 	r.Mine = kv.Mine{}
-	lag := admin.BackupRecord{Key: kv.Key{Bucket: "b", Name: "k"}, Record: r, Reap: 99}
+	lag := admin.BackupRecord{Key: kv.Key{Bucket: "b", Name: "k"}, Record: r, Reap: 99, Batch: &backup.KeyBatch{Count: 1, Kinds: 1}}
 	fates := n.Backups().Restore(t.Context(), []admin.BackupRecord{lag}, admin.RestoreMode{Deleted: true})
 	if fates[0].Status != admin.RestoreExpired {
 		t.Errorf("%+v", fates)

@@ -154,8 +154,8 @@ func leafRuns(leaves []uint8) iter.Seq2[uint8, uint8] {
 // recordVisitor receives a record, its digest, and the bytes of each of its values.
 type recordVisitor = func(key kv.Key, r kv.Record, digest uint64, values [][]byte) error
 
-// scanCurrent reads the records of some Merkle tree leaves from the live store instead of a snapshot. It
-// exists for the backup command of release 0.3, which requests no snapshots.
+// scanCurrent reads the records of some Merkle tree leaves from the live store instead of a snapshot. A backup
+// needs it if the disk is too full for a snapshot.
 func (b *Service) scanCurrent(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
 	return b.cfg.Store.ScanLeaves(uint16(want.Partition), first, last, want.After, func(key kv.Key, r kv.Record, digest uint64) error {
 		values, err := b.readValues(ctx, key, r)

@@ -165,12 +165,13 @@ func (b *Service) undeleteRecords(ctx context.Context, records []admin.BackupRec
 	var writes []wholekey.Write
 	for from := 0; from < len(records); {
 		to := from + 1
-		for to < len(records) && records[to].Batch != nil && records[to].Batch == records[from].Batch {
+		for to < len(records) && records[to].Batch == records[from].Batch {
 			to++
 		}
 		u := &keyUndelete{
 			coordinator: b.cfg.Coordinator, keys: b.cfg.Keys, buckets: b.cfg.Buckets, clock: b.cfg.Clock,
 			key: records[from].Key.Own(), records: records[from:to], fates: fates[from:to], dryRun: mode.DryRun, allowsParts: mode.NonAtomic,
+			batch: records[from].Batch,
 		}
 		if i := slices.IndexFunc(u.fates, func(f admin.RestoreOutcome) bool { return f.Status == admin.RestoreFailed }); i >= 0 {
 			u.failBatch(u.fates[i].Err)
@@ -203,9 +204,6 @@ type keyUndelete struct {
 	kinds   []kv.ItemKind // the data types (plain value, set, hash and so on) that the key currently holds in the cluster
 }
 
-var errChainWithoutBatch = errors.New("this starling command is too old to restore a deleted list or stream: " +
-	"use the same release as the nodes")
-
 // planWrite returns the batch's part of a page. It records its result in u.fates.
 func (u *keyUndelete) planWrite() wholekey.Write {
 	bytes := 0
@@ -235,13 +233,6 @@ func (u *keyUndelete) failBatch(err error) {
 }
 
 func (u *keyUndelete) run(ctx context.Context) error {
-	// The backup command of release 0.3 does not group the records of a key, and so sends no Batch.
-	if u.batch = u.records[0].Batch; u.batch == nil {
-		if backup.IsListOrStream(u.records[0].Key) {
-			return errChainWithoutBatch
-		}
-		u.batch = &backup.KeyBatch{Kinds: 1 << u.records[0].Key.Kind}
-	}
 	if err := u.checkLinks(); err != nil {
 		return err
 	}

@@ -176,9 +176,6 @@ func (all reports) describeUnserved(v ring.View, factors []int) string {
 	for _, n := range slices.Backward(factors) {
 		unserved := all.countPartitions(v, n, func(partition int, replicas reports) bool {
 			return !replicas.hasMajority(func(r report) bool {
-				if r.SyncedN == nil && !r.Vote.HasData { // release 0.6 does not say how far it has copied
-					return replicas.count(isServing) == len(replicas)
-				}
 				syncedN, isCatchingUp := r.SyncedN[partition]
 				return isServing(r) && (!isCatchingUp || syncedN >= n)
 			})

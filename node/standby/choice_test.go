@@ -1,9 +1,7 @@
 package standby
 
 import (
-	"encoding/json"
 	"fmt"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -21,15 +19,13 @@ func buildPoint(number uint64) *Point {
 	return &Point{Position: repository.Position{Cluster: "primary", Link: link, Oldest: at, Ended: at}}
 }
 
-// buildReports describes nodes that hold the given points. Those of this release can go back to point 1.
-func buildReports(t *testing.T, numbers []uint64, oldNodes ...int) (reports, ring.View) {
+// buildReports describes nodes that hold the given points. They can go back to point 1.
+func buildReports(t *testing.T, numbers []uint64) (reports, ring.View) {
 	t.Helper()
 	all, members := make(reports, 0, len(numbers)), make([]ring.Member, 0, len(numbers))
 	for i, number := range numbers {
 		r := report{id: kv.NodeID(i + 1), Status: NodeStatus{State: StateFollowing, Point: buildPoint(number)}}
-		if !slices.Contains(oldNodes, i) {
-			r.Runs = []pointRun{{First: 1, Last: *r.Status.Point}}
-		}
+		r.Runs = []pointRun{{First: 1, Last: *r.Status.Point}}
 		all = append(all, r)
 		members = append(members, ring.Member{ID: r.id, Name: fmt.Sprint("n", i), Address: fmt.Sprint("n", i, ":1"), Weight: 1})
 	}
@@ -44,16 +40,6 @@ func buildReports(t *testing.T, numbers []uint64, oldNodes ...int) (reports, rin
 	return all, view
 }
 
-func TestForcedPointSuitsRelease06(t *testing.T) {
-	for oldNode, want := range []uint64{5, 6, 5} { // the old node cannot go back, so it does not count for an earlier point
-		all, view := buildReports(t, []uint64{5, 6, 7}, oldNode)
-		p, err := all.choosePoint(promotion{view: view, defaultN: 3, factors: []int{3}, own: all[0].Status, isForced: true})
-		if err != nil || p.Link.Number != want {
-			t.Errorf("with node %d on 0.6: got %v, %v, want point %d", oldNode, p, err, want)
-		}
-	}
-}
-
 // One node has just stored a point, and the others could only load it from the repository.
 func TestForcedPointDoesNotNeedRepository(t *testing.T) {
 	all, view := buildReports(t, []uint64{5, 5, 5, 5, 5, 6})
@@ -65,13 +51,10 @@ func TestForcedPointDoesNotNeedRepository(t *testing.T) {
 	}
 }
 
-func TestUnservedWithRelease06(t *testing.T) {
+func TestUnservedKeys(t *testing.T) {
 	all, view := buildReports(t, []uint64{1, 1, 1})
 	for i, hasData := range []bool{true, false, false} {
-		text := fmt.Sprintf(`{"status":{"state":"promoted"},"vote":{"has_data":%v}}`, hasData)
-		if err := json.Unmarshal([]byte(text), &all[i]); err != nil {
-			t.Fatal(err)
-		}
+		all[i].Status.State, all[i].Vote.HasData = StatePromoted, hasData
 	}
 	if got := all.describeUnserved(view, []int{3}); got != "" {
 		t.Errorf("with all nodes up: %s", got)
@@ -79,9 +62,9 @@ func TestUnservedWithRelease06(t *testing.T) {
 	if got := all.describeUnserved(view, []int{1, 3}); !strings.Contains(got, "n=1 may be missing") {
 		t.Errorf("with n=1: %q", got)
 	}
-	all[2].Status.State = StateUnreachable
+	all[1].Status.State, all[2].Status.State = StateUnreachable, StateUnreachable
 	if got := all.describeUnserved(view, []int{3}); !strings.Contains(got, "no read quorum") {
-		t.Errorf("with a node down: %q", got)
+		t.Errorf("with two nodes down: %q", got)
 	}
 }
 

@@ -70,10 +70,9 @@ type report struct {
 	// IsSearching means that a requested search is not finished. Progress grows while the node loads data.
 	IsSearching bool   `json:"searching,omitempty"`
 	Progress    uint64 `json:"progress,omitempty"`
-	// Runs lists the points that the node can reach without the repository. Release 0.6 omits it, and cannot go back.
+	// Runs lists the points that the node can reach without the repository.
 	Runs []pointRun `json:"runs,omitempty"`
 	// SyncedN has the partitions in which a promoted node is catching up, each with the largest n for which reads count the node.
-	// It is nil for release 0.6.
 	SyncedN map[int]int `json:"synced_n"`
 	// HasOnlyFullN is the result of [mirror.hasOnlyFullN] for the point in the node's status.
 	HasOnlyFullN bool `json:"only_full_n,omitempty"`

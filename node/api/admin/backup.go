@@ -84,8 +84,7 @@ type BackupRecord struct {
 	// Deletes is how many times the record's bucket had been deleted at the time of the backup.
 	Deletes uint64
 	// Batch is the group of records that this record is restored with. They all belong to one key, and the
-	// batch gives that key's expiry and data types. Batch is nil if the restore request does not group its
-	// records.
+	// batch gives that key's expiry and data types. It is nil unless [RestoreMode.Deleted] is set.
 	Batch *backup.KeyBatch
 	// Moved is true if Key names another bucket than the one that the record was saved from.
 	Moved bool
@@ -285,8 +284,6 @@ func (s *Service) recordBackup(x *httpd.Exchange) error {
 
 const backupInfoExample = `{"time": "2026-12-20T03:00:00Z", "whole": true}`
 
-// knownRestoreParams are query parameters and not fields of the header line, because a node of release 0.3
-// rejects an unknown parameter. It would ignore an unknown field, and write the records to their old bucket.
 var knownRestoreParams = []parse.Param[RestoreMode]{
 	{Name: "dry_run", Set: func(m *RestoreMode, v string) (err error) { m.DryRun, err = parse.Bool(v); return err }},
 	{Name: "into", Set: func(m *RestoreMode, v string) error { m.Into = v; return kv.Key{Bucket: v, Name: "-"}.Validate() }},
@@ -306,7 +303,10 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	if err != nil {
 		return httpd.BadRequest("the body must be a header line followed by backup records: " + err.Error())
 	}
-	mode.Deleted, mode.NonAtomic = head.Deleted || len(head.Undelete) > 0, head.NonAtomic
+	mode.Deleted, mode.NonAtomic = len(head.Undelete) > 0, head.NonAtomic
+	if mode.Into != "" && !mode.Deleted && len(records) > 0 {
+		return httpd.BadRequest("into needs the records in batches: list them in the header line's field undelete")
+	}
 	if err := checkRestoreLinks(s.Buckets.Table(), records, mode); err != nil {
 		return err
 	}

@@ -51,12 +51,8 @@ type RestoreHeader struct {
 	Reap    map[int]uint64    `json:"reap"`    // number of the last tombstone garbage collection round, by partition
 	Deletes map[string]uint64 `json:"deletes"` // number of times that each bucket had been deleted before the backup, by bucket name
 	// Undelete, if set, makes the node also restore data that was deleted since the backup. Each entry
-	// describes one batch of the records that follow, all of which belong to one key. Nodes of release 0.3
-	// ignore this field.
+	// describes one batch of the records that follow, all of which belong to one key.
 	Undelete []backup.KeyBatch `json:"undelete,omitempty"`
-	// Deleted is the older form of Undelete, which release 0.3 sends. It also asks the node to restore
-	// deleted data, but cannot restore deleted lists and streams.
-	Deleted bool `json:"deleted,omitempty"`
 	// NonAtomic lets the node write a deleted key in several steps, between which clients see a part of it.
 	NonAtomic bool `json:"non_atomic,omitempty"`
 	// Finished marks the end of the restore. No records follow.
@@ -90,9 +86,7 @@ type RestoreResult struct {
 	Deleted  []RestoreKey `json:"deleted"`
 	Failed   []RestoreKey `json:"failed"`
 	Expired  uint64       `json:"expired"`
-	// Changed lists the records that were not restored because newer data has replaced them. It is never
-	// null, but is absent in a response from release 0.3. In such a response, Present also counts the
-	// changed, expired and deleted records.
+	// Changed lists the records that were not restored because newer data has replaced them.
 	Changed []RestoreKey `json:"changed"`
 	// WasRestoring is true if a restore had already suspended garbage collection before this request.
 	WasRestoring bool `json:"was_restoring,omitempty"`

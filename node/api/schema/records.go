@@ -24,8 +24,7 @@ type Replica struct {
 type RecordDigest struct {
 	Bucket string `json:"bucket"`
 	Key    string `json:"key"`
-	// Kind is the kind of collection, if the record is an item of one. It is sent even if empty, so that a
-	// missing field identifies a node of an older release.
+	// Kind is the kind of collection, if the record is an item of one.
 	Kind      string `json:"item_kind"`
 	Item      string `json:"item,omitempty"`
 	Partition int    `json:"partition"`

@@ -28,10 +28,9 @@ type RepairState struct {
 	Reap        ReapState `json:"reap"`
 	// Run is the last repair that an operator started, or null if there was none.
 	Run *RepairRun `json:"run"`
-	// Machine describes the node's host. It is null on nodes of older releases.
+	// Machine describes the node's host.
 	Machine *Machine `json:"machine"`
-	// Copies says which of the node's partitions have kept their data, and which have lost it. It is absent
-	// on nodes of release 0.3.
+	// Copies says which of the node's partitions have kept their data, and which have lost it.
 	Copies *CopyState `json:"copies,omitempty"`
 	// LostFile describes a data file that was removed, truncated or replaced while the node ran. The node then refuses writes.
 	LostFile string `json:"lost_file,omitempty"`
@@ -44,11 +43,10 @@ type RepairState struct {
 	// WithoutHomes lists the Redis databases that are not linearizable, because no single replica (a home)
 	// orders each key's writes. Each map value says why homes cannot be turned on, or is empty if they can.
 	WithoutHomes map[string]string `json:"databases_without_homes,omitempty"`
-	// DefaultN is the node's default replication factor. It is absent on nodes of release 0.3.
+	// DefaultN is the node's default replication factor.
 	DefaultN int `json:"default_n,omitempty"`
 	// SmallerN lists each n that some keys of the cluster may have although their bucket's n is larger. It is absent before release 0.9.
-	SmallerN []int `json:"smaller_n,omitempty"`
-	// Settings is absent before release 0.6.
+	SmallerN []int    `json:"smaller_n,omitempty"`
 	Settings Settings `json:"settings,omitzero"`
 	// UnstableHomes lists the partitions that the node took over from another home (leader) at least four times in the last
 	// five minutes.
@@ -134,7 +132,7 @@ type RepairRun struct {
 
 // Machine describes a node's host and its connectivity to the other members.
 type Machine struct {
-	// Uptime is how long the node has been running. It is absent on nodes of release 0.3.
+	// Uptime is how long the node has been running.
 	Uptime float64 `json:"uptime_seconds,omitempty"`
 	// OpenFiles is the process's limit on open files. FilesNeeded is how many the node needs for its data and
 	// some clients.
@@ -143,18 +141,16 @@ type Machine struct {
 	// DiskFree is the free disk space. Below DiskMinimum, the node refuses writes.
 	DiskFree    uint64 `json:"disk_free_bytes"`
 	DiskMinimum uint64 `json:"disk_least_bytes"`
-	// DiskResume is the free space at which a full node accepts writes again. It is absent before release 0.6.
+	// DiskResume is the free space at which a full node accepts writes again.
 	DiskResume uint64 `json:"disk_resume_bytes,omitempty"`
 	// DiskInMemory means that the data directory is on a file system that a reboot erases.
 	DiskInMemory bool `json:"disk_in_memory,omitempty"`
-	// Development is set on the nodes of a development cluster. It is absent before release 0.7.
-	Development bool `json:"development,omitempty"`
-	// MemoryLimit is absent before release 0.6.
+	// Development is set on the nodes of a development cluster.
+	Development bool        `json:"development,omitempty"`
 	MemoryLimit MemoryLimit `json:"memory_limit,omitzero"`
 	// Pauses counts how often the process did not run for 100 ms or more in the last five minutes. Paused is the total time.
-	Pauses int     `json:"pauses,omitempty"`
-	Paused float64 `json:"paused_seconds,omitempty"`
-	// Resources is absent on nodes of release 0.3.
+	Pauses    int        `json:"pauses,omitempty"`
+	Paused    float64    `json:"paused_seconds,omitempty"`
 	Resources *Resources `json:"resources,omitempty"`
 	// Quotas lists the buckets that have a quota.
 	Quotas []QuotaState `json:"quotas,omitempty"`
