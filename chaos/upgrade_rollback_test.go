@@ -7,21 +7,27 @@ import (
 	"os"
 	"os/exec"
 	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 	"github.com/starling-kv/starling/internal/setting"
 )
 
-// TestUpgradeDeclaresNewSettings ensures that doctor --rollback knows every setting on which the previous release would exit.
-func TestUpgradeDeclaresNewSettings(t *testing.T) {
+// TestUpgradeGuideNamesNewSettings ensures that the steps of a rollback name every setting on which the previous release would exit.
+func TestUpgradeGuideNamesNewSettings(t *testing.T) {
+	guide, err := os.ReadFile("../docs/upgrading.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, steps, _ := strings.Cut(string(guide), "\n## Rolling back\n")
 	help, err := exec.CommandContext(t.Context(), findPreviousRelease(t), "serve", "--help").Output()
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, d := range setting.All {
-		if isKnown := regexp.MustCompile(`(?m)^ {2,6}--` + d.Name + `[= ]`).Match(help); isKnown == d.IsNew() {
-			t.Errorf("%s (known to the previous release: %v) has the wrong Since: correct it in internal/setting", d.Name, isKnown)
+		if !regexp.MustCompile(`(?m)^ {2,6}--`+d.Name+`[= ]`).Match(help) && !strings.Contains(steps, "`"+d.Name+"`") {
+			t.Errorf("the previous release lacks %s: tell operators to remove it in docs/upgrading.md, under Rolling back", d.Name)
 		}
 	}
 }

@@ -147,8 +147,6 @@ type Config struct {
 	LogQueue *logqueue.Queue `json:"-"`
 	// MemoryLimit describes the limit of the process. The node only reports it.
 	MemoryLimit schema.MemoryLimit `json:"-"`
-	// ReportNewSettings, if not nil, describes the settings of the process that the previous release lacks.
-	ReportNewSettings func() schema.Rollback `json:"-"`
 
 	advertiseIP     netip.Addr        // the resolved address of AdvertiseHost
 	advertisedPorts map[string]string // AdvertisePorts as a map from local to external port

@@ -311,7 +311,7 @@ func (n *Node) connectPeers() error {
 	n.adminTransport = n.newAdminTransport()
 	n.onClose(func() error { n.adminTransport.CloseIdleConnections(); return nil })
 	n.waits.Connect(n.RedisHomes())
-	n.runner.Connect(n.hub, n.RedisMessages(), n.OldestRelease)
+	n.runner.Connect(n.hub, n.RedisMessages())
 	return n.Connect(gossipDiscovery{n.gossip}, func(h transport.Handler) (transport.Transport, error) {
 		err := n.openTransport(n.agreement.WrapHandler(n.inbound.WrapHandler(h)), n.adminStreams.enqueue)
 		return n.tcp, err

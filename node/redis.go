@@ -25,7 +25,7 @@ func (n *Node) serveRedis(sizes usageService) {
 		Procedures: n.Coordinator(), Scripts: n.RedisScripts(), Roster: n.roster, CheckAgreement: n.agreement.CheckDatabase,
 		Properties: n.BucketAdmin(), Enter: n.api.Enter, Leave: n.api.Leave, SlowLog: &n.slowLog, HotKeys: &n.hotKeys,
 		MaxValue: n.cfg.MaxValue, Version: Version(), Node: n.cfg.Name, Log: n.log.Named("redis"),
-		CheckQuota: n.Coordinator().CheckQuota, FollowKeys: n.FollowKeys, OldestRelease: n.OldestRelease,
+		CheckQuota: n.Coordinator().CheckQuota, FollowKeys: n.FollowKeys,
 		CountKeys: sizes.countKeys, ResidentMemory: measureMemory, Tracer: n.Tracer(), Budget: n.budget,
 	})
 	registerRedisMetrics(n.registry, n.redis)

@@ -138,7 +138,7 @@ func (lostBatches) PublishBatches(context.Context, []redis.Batch) {}
 func TestMessagesOfRetriedScript(t *testing.T) {
 	t.Parallel()
 	nodes := startSlotDatabase(t)
-	nodes[1].runner.Connect(redis.NewHub(), lostBatches{}, nil)
+	nodes[1].runner.Connect(redis.NewHub(), lostBatches{})
 	nodes[0].redis.Procedures = duplicatingPrograms{nodes[0].Coordinator()}
 	runRedis(t, nodes[2], "SET first 1")
 	in := subscribeAt(t, nodes[2], "news")

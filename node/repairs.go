@@ -45,7 +45,7 @@ func (m *repairService) Repairs() schema.RepairState {
 		WithoutHomes: m.cfg.Redis.BucketsWithoutHomes(m.Buckets()), Copies: m.loss.ReportCopies(), DefaultN: m.cfg.Defaults.N,
 		UnstableHomes: m.Coordinator().ListUnstableHomes(), Links: m.reportLinks(), SmallerN: m.ListSmallerN(),
 	}
-	out.Settings, out.Rollback = m.reportSettings(), m.reportRollback()
+	out.Settings = m.reportSettings()
 	var err error
 	if out.Backup, err = m.LastBackup(); background.Metadata.Report(m.log, err) != nil {
 		m.log.Warn("could not load the time of the last backup", zap.Error(err))

@@ -62,7 +62,7 @@ func (p *redisPort) serve(core *core.Core, databases []string, defaults coordina
 		KV: coordinator.Sampler{Coordinator: core.Coordinator()}, Procedures: core.Coordinator(), Scripts: localScripts{cache: p.scripts},
 		Properties: coreBuckets{core}, Enter: func(fairshare.User) error { return nil }, Leave: func(fairshare.User) {},
 		MaxValue: 1 << 20, Log: zap.NewNop(),
-		Messages: core.RedisMessages(), FollowKeys: core.FollowKeys, OldestRelease: core.OldestRelease,
+		Messages: core.RedisMessages(), FollowKeys: core.FollowKeys,
 	})
 	p.serving.Go(func() { _ = p.server.Serve(p.listener) }) // the listener fails only when it is closed
 }

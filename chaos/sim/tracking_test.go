@@ -3,18 +3,14 @@ package sim
 import (
 	"bufio"
 	"context"
-	"fmt"
 	"io"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/transport"
 )
 
 // trackAt connects a client that tracks all keys, and counts the invalidations of the key "watched" and those of everything.
@@ -71,21 +67,4 @@ func TestTrackingNoticesMissedChanges(t *testing.T) {
 			expectFlush("it stays cut off", true)
 		})
 	}
-}
-
-func TestNewRedisCommandsAwaitTheUpgrade(t *testing.T) {
-	playReleaseScene(t, func(t *testing.T, r *linearRun) {
-		t.Helper()
-		d, at := director{t: t, w: r.world}, r.machines[0].process
-		at.NoteRelease(transport.Hello{Node: r.machines[1].id, Release: release.V05})
-		for _, line := range []string{"DUMP k", "RESTORE k 0 x", "SORT k", "SORT_RO k", "SPUBLISH c m", "SSUBSCRIBE c"} {
-			d.runStep(line, func(context.Context) error {
-				reply, err := at.redis.call(0, strings.Fields(line))
-				if !strings.Contains(fmt.Sprint(reply), "finish the upgrade") {
-					t.Errorf("%s returned %q", line, reply)
-				}
-				return err
-			})
-		}
-	})
 }

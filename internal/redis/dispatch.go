@@ -129,9 +129,6 @@ func (c *call) acceptCommand(cmd *command.Spec, bucket string) error {
 	if err := c.checkModeAllows(cmd); err != nil {
 		return err
 	}
-	if err := c.Env.CheckRelease(cmd); err != nil { // pipelines and transactions can get here without Lookup
-		return err
-	}
 	if c.client.tracking != nil {
 		c.trackCommand(cmd, bucket)
 	}

@@ -27,7 +27,6 @@ import (
 	"github.com/starling-kv/starling/internal/redis/keyspace"
 	"github.com/starling-kv/starling/internal/redis/monitor"
 	"github.com/starling-kv/starling/internal/redis/roster"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
@@ -179,8 +178,6 @@ type Options struct {
 	Properties Buckets
 	// FollowKeys is [watch.Hub.FollowKeys]. Only CLIENT TRACKING uses it.
 	FollowKeys func(ctx context.Context, bucket string, observer watch.KeyObserver)
-	// OldestRelease returns the oldest release in the cluster. It may be nil.
-	OldestRelease func() release.Number
 	// CheckAgreement returns an error while other nodes may keep a database elsewhere. It must not block, and may be nil.
 	CheckAgreement func(db int) error
 	// Roster tracks the other nodes. If it is nil, the server knows of none, and so directs no Sentinel or cluster clients.

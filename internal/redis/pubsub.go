@@ -7,7 +7,6 @@ import (
 	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/executor"
 	"github.com/starling-kv/starling/internal/redis/proto"
-	"github.com/starling-kv/starling/internal/release"
 )
 
 var pubSubCommands = []command.Spec{
@@ -37,11 +36,11 @@ var pubSubCommands = []command.Spec{
 				Summary: "Counts the subscribers of channels.",
 			},
 			{
-				Name: "shardchannels", Syntax: "[pattern]", Arity: -2, Flags: command.PubSub, Since: release.V06,
+				Name: "shardchannels", Syntax: "[pattern]", Arity: -2, Flags: command.PubSub,
 				Run: onConnection(handlePubSubChannels), Summary: "Lists the shard channels that have subscribers.",
 			},
 			{
-				Name: "shardnumsub", Syntax: "[channel [channel ...]]", Arity: -2, Flags: command.PubSub, Since: release.V06,
+				Name: "shardnumsub", Syntax: "[channel [channel ...]]", Arity: -2, Flags: command.PubSub,
 				Run: onConnection(handlePubSubNumSub), Summary: "Counts the subscribers of shard channels.",
 			},
 		},
@@ -51,12 +50,12 @@ var pubSubCommands = []command.Spec{
 		Run: onConnection(unsubscribeHandler(patternKind)), Summary: "Unsubscribes from patterns.",
 	},
 	{
-		Name: "spublish", Syntax: "channel message", Arity: 3, Flags: command.PubSub | command.Fast | command.NeedsWrite, Since: release.V06,
+		Name: "spublish", Syntax: "channel message", Arity: 3, Flags: command.PubSub | command.Fast | command.NeedsWrite,
 		Run: handleSPublish, Summary: "Sends a message to the subscribers of a shard channel.",
 		Differs: "Every node serves every shard channel. Messages are delivered like those of PUBLISH.",
 	},
 	{
-		Name: "ssubscribe", Syntax: "channel [channel ...]", Arity: -2, Flags: command.PubSub | command.NoScript, Since: release.V06,
+		Name: "ssubscribe", Syntax: "channel [channel ...]", Arity: -2, Flags: command.PubSub | command.NoScript,
 		Run: onConnection(subscribeHandler(shardKind)), Summary: "Subscribes to shard channels.",
 	},
 	{
@@ -64,7 +63,7 @@ var pubSubCommands = []command.Spec{
 		Run: onConnection(subscribeHandler(channelKind)), Summary: "Subscribes to channels.",
 	},
 	{
-		Name: "sunsubscribe", Syntax: "[channel [channel ...]]", Arity: -1, Flags: command.PubSub | command.NoScript, Since: release.V06,
+		Name: "sunsubscribe", Syntax: "[channel [channel ...]]", Arity: -1, Flags: command.PubSub | command.NoScript,
 		Run: onConnection(unsubscribeHandler(shardKind)), Summary: "Unsubscribes from shard channels.",
 	},
 	{

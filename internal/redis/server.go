@@ -92,7 +92,7 @@ func newServer(o Options, table *command.Table) *Server {
 	s.keyCounter = monitor.KeyCounter{Go: s.workers.Do, Estimate: func() (map[string]monitor.KeyCount, error) { return o.CountKeys(s.base) }}
 	s.env = command.Env{
 		Table: s.table, Clock: o.Clock, Log: o.Log, MaxValue: o.MaxValue,
-		Cursors: o.KV, EnsureBucket: s.ensureBucket, OldestRelease: o.OldestRelease,
+		Cursors: o.KV, EnsureBucket: s.ensureBucket,
 	}
 	s.coroutines = coroutine.Pool{Go: s.workers.Do, Batch: func(ctx context.Context, all []*coordinator.Request) { s.KV.Batch(ctx, all) }}
 	s.trackedKeys = tracking.Table{Ctx: s.base, Follow: o.FollowKeys, MaxBytes: o.HeldBytes / 2}

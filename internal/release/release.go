@@ -13,9 +13,6 @@ type Number uint16
 // The releases that the code tells apart.
 const (
 	V04 Number = 4 // also stands for the earlier releases, because none of them states its number
-	V05 Number = 5
-	V06 Number = 6
-	V07 Number = 7
 	V08 Number = 8
 	V09 Number = 9
 

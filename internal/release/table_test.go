@@ -27,7 +27,7 @@ func TestFindOldest(t *testing.T) {
 }
 
 func TestMergeTakesOnlyLaterReports(t *testing.T) {
-	report := Entry{Release: V05, Generation: 1, Start: 5}
+	report := Entry{Release: 5, Generation: 1, Start: 5}
 	ours := Table{
 		2: {Release: V04, Generation: 1, Start: 4},
 		3: {Release: V04, Generation: 1, Start: 6},
@@ -42,7 +42,7 @@ func TestMergeTakesOnlyLaterReports(t *testing.T) {
 
 func TestTableEncoding(t *testing.T) {
 	const stored = "\x01\x01\x00\x00\x00\x00\x00\x00\x00\x07\x00\x05\x02\x03"
-	want := Table{7: {Release: V05, Generation: 2, Start: 3}}
+	want := Table{7: {Release: 5, Generation: 2, Start: 3}}
 	if got, err := DecodeTable([]byte(stored)); err != nil || !maps.Equal(got, want) || string(want.Append(nil)) != stored {
 		t.Errorf("decoded %v (%v), and encoded %q", got, err, want.Append(nil))
 	}

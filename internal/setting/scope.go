@@ -6,8 +6,6 @@ import (
 	"cmp"
 	"slices"
 	"strings"
-
-	"github.com/starling-kv/starling/internal/release"
 )
 
 // Scope says where a setting's value applies.
@@ -30,12 +28,7 @@ type Declaration struct {
 	DefaultsTo string
 	// Command changes a fixed setting in a running cluster, if that is possible. It may contain NODE and VALUE.
 	Command string
-	// Since is the release that added the setting. It is zero for releases up to 0.6.
-	Since release.Number
 }
-
-// IsNew reports whether the previous release lacks the setting.
-func (d Declaration) IsNew() bool { return d.Since > release.Previous }
 
 const (
 	missedWrites = "reads may miss writes"
@@ -70,8 +63,6 @@ var All = append([]Declaration{
 	{Name: "zone", Scope: Fixed, Command: "starling cluster set NODE --zone=VALUE"},
 	{Name: "weight", Scope: Fixed, Command: "starling cluster set NODE --weight=VALUE"},
 	{Name: "access", Scope: Fixed, Command: "starling access open or starling access close"},
-
-	{Name: "trace-export-keys", Scope: Local, Since: release.V07},
 }, declareLocal(
 	"config", "dir", "shutdown-delay",
 	"listen", "admin", "peer", "gossip", "advertise-host", "advertise-ports",
@@ -80,7 +71,7 @@ var All = append([]Declaration{
 	"timeout", "redis", "redis-connections", "redis-memory", "redis-advertise-host", "redis-sentinel",
 	"memory-limit", "record-cache", "min-free", "max-connections", "compression",
 	"exchange-every", "scrub-every", "reap-every",
-	"log-level", "log-format", "slowlog-threshold", "trace-export-rate",
+	"log-level", "log-format", "slowlog-threshold", "trace-export-rate", "trace-export-keys",
 	"standby", "standby-key-file", "standby-addressing-style",
 )...)
 

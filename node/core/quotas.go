@@ -10,7 +10,6 @@ import (
 	"github.com/dustin/go-humanize"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -86,10 +85,6 @@ func (c *Core) hasReachedQuota(name string, multiple uint64) bool {
 	e, _ := c.Buckets().Get(name)
 	return e.Quota != 0 && used/multiple >= e.Quota
 }
-
-// SupportsQuotas reports whether all nodes enforce quotas, and understand the error of a write that exceeds one.
-// It is false only if an upgrade has skipped a release. The public type Node promotes this method.
-func (c *Core) SupportsQuotas() bool { return c.OldestRelease() >= release.V06 }
 
 // spaceChecker tells the coordinator whether data may grow.
 type spaceChecker struct{ core *Core }

@@ -184,7 +184,7 @@ func (c *cluster) startNode(id kv.NodeID) {
 		}
 	}
 	waits.Connect(n.RedisHomes())
-	runner.Connect(hub, n.RedisMessages(), n.OldestRelease)
+	runner.Connect(hub, n.RedisMessages())
 	c.check(n.Connect(allAlive{c}, func(h transport.Handler) (transport.Transport, error) {
 		return distantTransport{c.network.Join(id, h), c.roundTrip}, nil
 	}))

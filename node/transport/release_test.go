@@ -13,7 +13,7 @@ import (
 
 func TestReleaseDecidesAdmission(t *testing.T) {
 	for stated, want := range map[release.Number]release.Number{
-		release.Current: release.Current, release.Previous: release.Previous, release.V07: release.V07, 0: release.V04,
+		release.Current: release.Current, release.Previous: release.Previous, 7: 7, 0: release.V04,
 	} {
 		for _, inbound := range []bool{false, true} {
 			c := newCluster(t)

@@ -134,13 +134,6 @@ func pledgeBugs() []plantedBug {
 			new:  "return !named && false",
 		},
 		{
-			name: "a rolled-back member keeps its pledge", breaks: "no round relies on a pledge that release 0.4 may have broken",
-			pkg: "./chaos/sim", test: "TestOldReleaseVoidsPledges",
-			file: "internal/reap/pledge/keeper/update.go",
-			old:  "c.Node.ReleaseOf(id) == release.V04",
-			new:  "c.Node.ReleaseOf(id) > release.Current",
-		},
-		{
 			name: "an upgraded node keeps its stored pledges", breaks: "no round relies on a pledge that release 0.4 may have broken",
 			pkg: "./chaos/sim", test: "TestOldReleaseVoidsPledges",
 			file: "internal/reap/pledge/keeper/keeper.go",

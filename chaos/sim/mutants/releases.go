@@ -17,12 +17,5 @@ func releaseBugs() []plantedBug {
 			old:  "r.table, err = release.DecodeTable(r.stored)",
 			new:  "_, err = release.DecodeTable(r.stored)",
 		},
-		{
-			name: "COMMAND lists a command that the cluster refuses", breaks: "an old node meets no new feature",
-			pkg: "./internal/redis", test: "TestNewCommandsLookUnknownDuringUpgrade",
-			file: "internal/redis/command/gate.go",
-			old:  "cmd := e.Table.byName[name]; e.isAccepted(cmd)",
-			new:  "cmd := e.Table.byName[name]; cmd != nil",
-		},
 	}
 }

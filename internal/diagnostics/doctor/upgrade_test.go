@@ -1,7 +1,6 @@
 package doctor
 
 import (
-	"strconv"
 	"strings"
 	"testing"
 
@@ -36,7 +35,7 @@ func TestRollbackWarnsOfStrangers(t *testing.T) {
 	s.Nodes[0].ClientAddr = "192.0.2.1:8701"
 	for _, policy := range []access.Policy{access.LocalOnly, access.Closed, access.Open} {
 		s.Access = string(policy)
-		if found := ExamineRollback(s, now, strconv.Quote); (found[0].Level == Warn) != (policy == access.LocalOnly) {
+		if found := ExamineRollback(s, now); (found[0].Level == Warn) != (policy == access.LocalOnly) {
 			t.Errorf("%s: got %v", policy, found)
 		}
 	}

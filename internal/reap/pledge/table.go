@@ -77,11 +77,11 @@ func (t Table) Put(self kv.NodeID, start uint64, excluded Scope) Table {
 	return t.Merge(Table{pledges: map[kv.NodeID]Pledge{self: {next, excluded}}})
 }
 
-// Void makes the pledges of the selected members exclude nothing, until those members publish new ones.
-func (t Table) Void(selects func(kv.NodeID) bool) Table {
+// Void makes all pledges exclude nothing, until their members publish new ones.
+func (t Table) Void() Table {
 	voided := make(map[kv.NodeID]Pledge)
 	for id, p := range t.pledges {
-		if selects(id) && !p.Excluded.IsEmpty() {
+		if !p.Excluded.IsEmpty() {
 			voided[id] = Pledge{Version{p.Version.Start, p.Version.Sequence | 1}, p.Excluded.Minus(p.Excluded)}
 		}
 	}

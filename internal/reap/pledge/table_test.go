@@ -28,7 +28,7 @@ func TestLaterPledgeWins(t *testing.T) {
 	first := Table{}.Put(1, 5, Scope{"b": setOf(1)})
 	order := []Table{
 		first,
-		first.Void(func(kv.NodeID) bool { return true }),
+		first.Void(),
 		first.Put(1, 5, Scope{"b": setOf(2)}),
 		first.Put(1, 5, Scope{"b": setOf(3)}),   // the same version again, after an undetected rollback
 		Table{}.Put(1, 6, Scope{"b": setOf(0)}), // after a lost disk

@@ -7,7 +7,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/redis/proto"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -23,8 +22,6 @@ type Env struct {
 	// EnsureBucket creates a bucket unless it exists. It must not be called from a procedure (a command that
 	// runs atomically at one replica).
 	EnsureBucket func(ctx context.Context, name string) error
-	// OldestRelease returns the oldest release in the cluster. If it is nil, all commands are available.
-	OldestRelease func() release.Number
 }
 
 // CursorStore reads and writes the ordinary values in which the positions of scans are kept.

@@ -29,8 +29,13 @@ var IntrospectionCommand = Spec{
 	},
 }
 
+// listSorted returns the commands in alphabetical order.
+func (t *Table) listSorted() []*Spec {
+	return slices.SortedFunc(maps.Values(t.byName), func(a, b *Spec) int { return strings.Compare(a.Name, b.Name) })
+}
+
 func handleCommand(c *Call) error {
-	all := c.Env.listAccepted()
+	all := c.Env.Table.listSorted()
 	c.WriteArray(len(all))
 	for _, cmd := range all {
 		c.writeCommandInfo(cmd, cmd.Name)
@@ -45,7 +50,7 @@ func handleCommandInfo(c *Call) error {
 	c.WriteArray(len(c.Args) - 2)
 	for _, name := range c.Args[2:] {
 		start := len(c.Buf)
-		if cmd := c.Env.FindAccepted([][]byte{name}); cmd != nil {
+		if cmd := c.Env.Table.Find([][]byte{name}); cmd != nil {
 			c.writeCommandInfo(cmd, cmd.Name)
 		} else {
 			c.WriteNullArray()
@@ -85,10 +90,9 @@ func (c *Call) writeCommandInfo(cmd *Spec, name string) {
 	c.writeStatusSet(c.Env.Table.aclCategories(cmd, name))
 	c.WriteArray(0)
 	c.WriteArray(0)
-	subcommands := c.Env.listAcceptedSubcommands(cmd)
-	c.WriteArray(len(subcommands))
-	for _, sub := range subcommands {
-		c.writeCommandInfo(sub, name+"|"+sub.Name)
+	c.WriteArray(len(cmd.Subcommands))
+	for _, sub := range cmd.Subcommands {
+		c.writeCommandInfo(&sub, name+"|"+sub.Name)
 	}
 }
 
@@ -145,12 +149,12 @@ func HandleACLCat(c *Call) error {
 			members[of[1:]] = append(members[of[1:]], name)
 		}
 	}
-	for _, cmd := range c.Env.listAccepted() {
+	for _, cmd := range c.Env.Table.listSorted() {
 		if len(cmd.Subcommands) == 0 {
 			add(cmd, cmd.Name)
 		}
-		for _, sub := range c.Env.listAcceptedSubcommands(cmd) {
-			add(sub, cmd.Name+"|"+sub.Name)
+		for _, sub := range cmd.Subcommands {
+			add(&sub, cmd.Name+"|"+sub.Name)
 		}
 	}
 	if len(c.Args) == 2 {
@@ -166,7 +170,7 @@ func HandleACLCat(c *Call) error {
 }
 
 func handleCommandCount(c *Call) error {
-	c.WriteInt(int64(len(c.Env.listAccepted())))
+	c.WriteInt(int64(len(c.Env.Table.byName)))
 	return nil
 }
 
@@ -187,7 +191,7 @@ func handleCommandList(c *Call) error {
 		return proto.ErrSyntax
 	}
 	var names []string
-	for _, cmd := range c.Env.listAccepted() {
+	for _, cmd := range c.Env.Table.listSorted() {
 		if wanted(cmd) {
 			names = append(names, cmd.Name)
 		}
@@ -199,10 +203,10 @@ func handleCommandList(c *Call) error {
 func handleCommandDocs(c *Call) error {
 	var all []*Spec
 	if len(c.Args) == 2 {
-		all = c.Env.listAccepted()
+		all = c.Env.Table.listSorted()
 	}
 	for _, name := range c.Args[2:] {
-		if cmd := c.Env.FindAccepted([][]byte{name}); cmd != nil {
+		if cmd := c.Env.Table.Find([][]byte{name}); cmd != nil {
 			all = append(all, cmd)
 		}
 	}
@@ -222,7 +226,7 @@ func handleCommandDocs(c *Call) error {
 // types.
 func (c *Call) writeCommandDocs(cmd *Spec, name string) {
 	parent, _, _ := strings.Cut(name, "|")
-	args, subcommands := splitSyntax(cmd.Syntax), c.Env.listAcceptedSubcommands(cmd)
+	args, subcommands := splitSyntax(cmd.Syntax), cmd.Subcommands
 	parts := 2
 	if len(args) > 0 {
 		parts++
@@ -247,7 +251,7 @@ func (c *Call) writeCommandDocs(cmd *Spec, name string) {
 		c.WriteMap(len(subcommands))
 		for _, sub := range subcommands {
 			c.WriteText(name + "|" + sub.Name)
-			c.writeCommandDocs(sub, name+"|"+sub.Name)
+			c.writeCommandDocs(&sub, name+"|"+sub.Name)
 		}
 	}
 }
@@ -294,7 +298,7 @@ func splitSyntax(syntax string) (args []string) {
 
 func handleCommandGetKeys(c *Call) error {
 	args := c.Args[2:]
-	cmd := c.Env.FindAccepted(args)
+	cmd := c.Env.Table.Find(args)
 	if cmd == nil {
 		return proto.Errorf("Invalid command specified")
 	}
@@ -321,7 +325,7 @@ func handleHelp(c *Call) error {
 	parent := c.Env.Table.byName[Lower(c.Args[0])]
 	lines := make([]string, 1, 1+2*len(parent.Subcommands))
 	lines[0] = strings.ToUpper(parent.Name) + " <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"
-	for _, s := range c.Env.listAcceptedSubcommands(parent) {
+	for _, s := range parent.Subcommands {
 		lines = append(lines, strings.TrimSpace(strings.ToUpper(s.Name)+" "+s.Syntax), "    "+s.Summary)
 	}
 	c.WriteArray(len(lines))

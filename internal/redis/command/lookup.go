@@ -7,13 +7,11 @@ import (
 	"github.com/starling-kv/starling/internal/redis/proto"
 )
 
-// Lookup returns the table entry of the command. It returns an error if the command is unknown, is not accepted yet, or has
-// the wrong number of arguments.
+// Lookup returns the table entry of the command. It returns an error if the command is unknown, or has the wrong
+// number of arguments.
 func (c *Call) Lookup() (*Spec, error) {
-	cmd, err := c.Env.findAndCheck(c.Args)
+	cmd := c.Env.Table.Find(c.Args)
 	switch {
-	case err != nil:
-		return nil, err
 	case cmd == nil:
 		return nil, c.unknownCommandError()
 	case !cmd.AcceptsArgCount(len(c.Args)):

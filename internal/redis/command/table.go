@@ -4,7 +4,6 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -20,9 +19,6 @@ type Spec struct {
 	// Differs describes how the command differs from Redis, as a sentence for docs/reference/redis.md.
 	Differs string
 	Run     func(*Call) error
-	// Since is the release that all nodes must run for the command to exist, or 0. Give it to all commands of a feature, including
-	// those that only describe it, because libraries use them as probes.
-	Since release.Number
 	// Blocking describes how the command blocks. It is nil for commands that never block.
 	Blocking *Blocking
 	// Subcommands lists commands with a two-word name, such as CLIENT ID. Their arity counts both words.

@@ -13,7 +13,6 @@ import (
 	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/proto"
 	"github.com/starling-kv/starling/internal/redis/queues"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -36,12 +35,12 @@ const (
 // DumpCommands are DUMP and RESTORE.
 var DumpCommands = []command.Spec{
 	{
-		Name: "dump", Syntax: "key", Arity: 2, Flags: command.Reads | command.RunsAtHome, Keys: command.OneKey, Since: release.V06,
+		Name: "dump", Syntax: "key", Arity: 2, Flags: command.Reads | command.RunsAtHome, Keys: command.OneKey,
 		Run: handleDump, Summary: "Serializes a key for RESTORE.", Differs: noteDump,
 	},
 	{
 		Name: "restore", Syntax: "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]", Arity: -4,
-		Flags: storeFlags, Keys: command.OneKey, Since: release.V06,
+		Flags: storeFlags, Keys: command.OneKey,
 		Run: handleRestore, Summary: "Creates a key from the result of DUMP.", Differs: noteDump,
 	},
 }

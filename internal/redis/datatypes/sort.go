@@ -11,7 +11,6 @@ import (
 	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/proto"
 	"github.com/starling-kv/starling/internal/redis/queues"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -23,11 +22,11 @@ const (
 // SortCommands are SORT and SORT_RO.
 var SortCommands = []command.Spec{
 	{
-		Name: "sort", Syntax: sortSyntax + " [STORE destination]", Arity: -2, Flags: storeFlags, Keys: command.SortKeys, Since: release.V06,
+		Name: "sort", Syntax: sortSyntax + " [STORE destination]", Arity: -2, Flags: storeFlags, Keys: command.SortKeys,
 		Run: handleSort, Summary: "Sorts a list, set or sorted set, and returns or stores the result.", Differs: noteSort,
 	},
 	{
-		Name: "sort_ro", Syntax: sortSyntax, Arity: -2, Flags: command.Reads | command.RunsAtHome, Keys: command.SortKeys, Since: release.V06,
+		Name: "sort_ro", Syntax: sortSyntax, Arity: -2, Flags: command.Reads | command.RunsAtHome, Keys: command.SortKeys,
 		Run: handleSort, Summary: "Returns the sorted elements of a list, set or sorted set.", Differs: noteSort,
 	},
 }

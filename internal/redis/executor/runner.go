@@ -14,7 +14,6 @@ import (
 	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/lua"
 	"github.com/starling-kv/starling/internal/redis/proto"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -49,8 +48,7 @@ func New(commands *command.Table, scripts *lua.Cache, lines *WaitQueues, clock *
 // Connect gives the runner access to the pub/sub subscribers on this node (hub) and on other nodes. The
 // runner then publishes scripts' messages itself, in the order in which the scripts ran. An unconnected
 // runner returns the messages for the client's node to publish. Connect must be called before [Runner.Run].
-func (r *Runner) Connect(hub LocalSubscribers, others RemoteSubscribers, oldestRelease func() release.Number) {
-	r.env.OldestRelease = oldestRelease
+func (r *Runner) Connect(hub LocalSubscribers, others RemoteSubscribers) {
 	r.outbox = &outbox{local: hub, remote: others, sending: make(chan struct{}, 1)}
 }
 

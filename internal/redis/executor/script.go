@@ -111,7 +111,7 @@ func (c *scriptHost) Call(args [][]byte, resp3 bool) ([]byte, error) {
 		r.WriteError(proto.Errorf(format, args...))
 		return r.Buf, nil
 	}
-	cmd := c.call.Env.FindAccepted(args)
+	cmd := c.call.Env.Table.Find(args)
 	switch {
 	case cmd == nil:
 		return refuse("Unknown Redis command called from script")
@@ -132,7 +132,7 @@ func (c *scriptHost) Call(args [][]byte, resp3 bool) ([]byte, error) {
 
 // Allows reports whether a command exists and whether the script may call it.
 func (c *scriptHost) Allows(args [][]byte) (known, allowed bool) {
-	cmd := c.call.Env.FindAccepted(args)
+	cmd := c.call.Env.Table.Find(args)
 	return cmd != nil, cmd != nil && c.rejectionReason(cmd) == ""
 }
 

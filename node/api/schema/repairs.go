@@ -53,8 +53,6 @@ type RepairState struct {
 	UnstableHomes []int `json:"unstable_homes,omitempty"`
 	// Links describes the node's part in each link to another cluster.
 	Links []LinkState `json:"links,omitempty"`
-	// Rollback is absent before release 0.6, and if it would be empty.
-	Rollback Rollback `json:"rollback,omitzero"`
 }
 
 // LinkState says how far one node has sent the changes of a bucket to another cluster, the peer.

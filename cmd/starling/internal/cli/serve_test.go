@@ -35,7 +35,7 @@ func parseServe(t *testing.T, args ...string) (*node.Config, result) {
 	var got *node.Config
 	w := &base.Env{StartNode: func(_ context.Context, cfg node.Config, _ *zap.Logger) (base.RunningNode, error) {
 		// These are not settings, and cannot be compared.
-		cfg.Compacting, cfg.LogLevel, cfg.AuditLog, cfg.LogQueue, cfg.ReportNewSettings = nil, nil, nil, nil, nil
+		cfg.Compacting, cfg.LogLevel, cfg.AuditLog, cfg.LogQueue = nil, nil, nil, nil
 		got = &cfg
 		return nil, errors.New("parsed")
 	}}

@@ -11,7 +11,6 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/internal/recovery"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"
@@ -41,7 +40,6 @@ type Node interface {
 	IsGone(id kv.NodeID) bool
 	Buckets() bucket.Table
 	Registered() bool
-	ReleaseOf(id kv.NodeID) release.Number
 	RoundTripAcross() time.Duration
 }
 

@@ -63,7 +63,7 @@ func Open(c Config) (*Keeper, error) {
 	}
 	// A start that left no trace may have run release 0.4, which neither keeps its own pledge nor stores withdrawals.
 	if state.Start+1 != c.Store.Starts() {
-		if err := k.table.Learn(k.table.Durable().Void(func(kv.NodeID) bool { return true })); err != nil {
+		if err := k.table.Learn(k.table.Durable().Void()); err != nil {
 			return nil, err
 		}
 	}

@@ -14,7 +14,6 @@ import (
 	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/internal/recovery"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/tablesync/syncer"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
@@ -88,9 +87,6 @@ func (u *updater) updatePledge(ctx context.Context) error {
 	}
 	if !c.Node.Registered() {
 		return errNotAdmitted
-	}
-	if err := table.Learn(table.Durable().Void(func(id kv.NodeID) bool { return c.Node.ReleaseOf(id) == release.V04 })); err != nil {
-		return err
 	}
 	kept := wanted.Within(table.Current().Get(c.Self).Excluded).Within(u.keeper.state.Load().Refused)
 	if err := u.publishPledge(kept); err != nil {

@@ -75,7 +75,7 @@ func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.Parse
 		return err
 	}
 	if c.Rollback {
-		return c.printFindings(env, doctor.ExamineRollback(state, env.Now(), base.ShellQuote))
+		return c.printFindings(env, doctor.ExamineRollback(state, env.Now()))
 	}
 	found := slices.Concat(examineUpgrade(ctx, state.Cluster), doctor.Examine(state, env.Now()))
 	doctor.Sort(found)

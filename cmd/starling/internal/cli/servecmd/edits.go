@@ -11,7 +11,6 @@ import (
 
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/internal/setting"
-	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // loadedFile is the configuration file as the node read it at its start. It is zero if there is no file.
@@ -19,21 +18,16 @@ type loadedFile struct {
 	fileResolver
 
 	flags     []*kong.Flag
-	overrides map[string]string // see findOverrides
+	overrides map[string]bool // see findOverrides
 }
 
-// findOverrides returns the source of each setting that a flag or a variable gives. It must be called before kong adds the
-// file's values to k.
-func findOverrides(k *kong.Context) map[string]string {
-	sources := make(map[string]string)
+// findOverrides returns the settings that a flag or a variable gives. It must be called before kong adds the file's values to k.
+func findOverrides(k *kong.Context) map[string]bool {
+	overrides := make(map[string]bool)
 	for _, f := range k.Selected().Flags {
-		if slices.ContainsFunc(k.Path, func(p *kong.Path) bool { return p.Flag == f }) {
-			sources[f.Name] = schema.SourceFlag
-		} else if hasVariable(f) {
-			sources[f.Name] = schema.SourceVariable
-		}
+		overrides[f.Name] = hasVariable(f) || slices.ContainsFunc(k.Path, func(p *kong.Path) bool { return p.Flag == f })
 	}
-	return sources
+	return overrides
 }
 
 // hasVariable reports whether the environment sets a flag.
@@ -46,7 +40,7 @@ const overriddenRemedy = "a flag or an environment variable overrides it"
 // warnOfOverrides logs each key of the file that has no effect.
 func (f loadedFile) warnOfOverrides(log *zap.Logger) {
 	for _, d := range setting.All {
-		if _, given := f.values[d.Name]; given && f.overrides[d.Name] != "" {
+		if _, given := f.values[d.Name]; given && f.overrides[d.Name] {
 			log.Warn("ignoring "+d.Name+" in the configuration file: "+overriddenRemedy, doctor.SettingIgnored.Field())
 		}
 	}
@@ -59,7 +53,7 @@ func (f loadedFile) readCurrentValues() (map[string]any, error) {
 	}
 	current, err := openConfig(f.path, f.flags)
 	for _, flag := range f.flags {
-		if _, given := current.values[flag.Name]; err == nil && given && f.overrides[flag.Name] == "" {
+		if _, given := current.values[flag.Name]; err == nil && given && !f.overrides[flag.Name] {
 			err = current.checkValue(*flag.Value)
 		}
 	}
@@ -94,7 +88,7 @@ func (f loadedFile) warnOfEdits(log *zap.Logger, node string) {
 		}
 		remedy := "restart the node to apply it"
 		switch {
-		case f.overrides[d.Name] != "":
+		case f.overrides[d.Name]:
 			remedy = overriddenRemedy
 		case d.Scope == setting.Shared:
 			remedy = "make the same edit on all nodes, and restart them one at a time"

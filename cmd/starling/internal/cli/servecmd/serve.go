@@ -51,7 +51,6 @@ type ServeCmd struct {
 	hasIdentity      bool // whether the user gave a name, a directory, seeds or a secret
 	unknownVariables []unknownVariable
 	file             loadedFile
-	overrides        map[string]string // see findOverrides
 }
 
 // The non-default values of --durability, --join and --access.
@@ -78,7 +77,6 @@ Examples:
 
 // BeforeResolve is a kong hook that adds the configuration file, if there is one, as a source of flag values.
 func (c *ServeCmd) BeforeResolve(k *kong.Context) error {
-	c.overrides = findOverrides(k)
 	for _, f := range k.Flags() {
 		if f.Name != configFlag {
 			continue
@@ -89,7 +87,7 @@ func (c *ServeCmd) BeforeResolve(k *kong.Context) error {
 				return err
 			}
 			k.AddResolver(r)
-			c.file = loadedFile{fileResolver: r, flags: k.Selected().Flags, overrides: c.overrides}
+			c.file = loadedFile{fileResolver: r, flags: k.Selected().Flags, overrides: findOverrides(k)}
 		}
 	}
 	return nil
@@ -118,7 +116,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	cfg.RecordCache, cfg.LogLevel, cfg.AuditLog, cfg.LogQueue = int(memory.cache), &level, auditLog, queue
 	cfg.HeapLimit, cfg.Compacting = int64(memory.heapLimit()), manageThreads(env.Getenv)
-	cfg.MemoryLimit, cfg.ReportNewSettings = memory.describeLimit(readHostMemory()), c.reportNewSettings
+	cfg.MemoryLimit = memory.describeLimit(readHostMemory())
 	memory.applyToRuntime(env.Getenv)
 	logResources(log, memory)
 	if c.ExitWithStdin {
