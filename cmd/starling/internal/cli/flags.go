@@ -16,8 +16,6 @@ import (
 //
 //   - needs: the flag works only together with one of these. Names that the command does not have are skipped.
 //   - excludes: the flag cannot take effect together with any of these.
-//
-// The tag "lenient" turns these two refusals into warnings, for combinations that a release has accepted.
 func checkFlags(k *kong.Context, stderr io.Writer) error {
 	given := make(map[string]int)
 	for _, step := range k.Path {
@@ -38,10 +36,7 @@ func checkFlags(k *kong.Context, stderr io.Writer) error {
 			base.Printf(stderr, "starling: --%s is given more than once: the last value applies\n", f.Name)
 		}
 		if err := checkCombination(k, f, func(name string) bool { return given[name] > 0 }); err != nil {
-			if !f.Tag.Has("lenient") {
-				return err
-			}
-			base.Printf(stderr, "starling: a flag is ignored, because %v\n", err)
+			return err
 		}
 	}
 	return nil

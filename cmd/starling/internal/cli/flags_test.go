@@ -81,12 +81,12 @@ func TestNoFlagIsOverriddenSilently(t *testing.T) {
 	}
 }
 
-func TestHarmlessFlagsOnlyWarn(t *testing.T) {
+func TestFlagsWithoutEffect(t *testing.T) {
 	t.Parallel()
 	for line, isRefused := range map[string]bool{
 		"get b/k --r=1 --r=2": false, "put b/k v --meta=a=1 --meta=a=2": false, "import . --bucket=a --bucket=b": false,
-		"status --n=2": false, "slowlog --reset --limit=1": false, "bench run --port-base=1": false,
-		"doctor --before-start --endpoint=127.0.0.1:1": false, "chaos --cluster=127.0.0.1:1 --nodes=3": false,
+		"status --n=2": true, "slowlog --reset --limit=1": true, "bench run --port-base=1": true,
+		"doctor --before-start --endpoint=127.0.0.1:1": true, "chaos --cluster=127.0.0.1:1 --nodes=3": true,
 		"delete b --prefix=a --prefix=b": true, "repair --bucket=a --bucket=b": true, "bench run --set=a=b": true,
 	} {
 		args := strings.Fields(line)
@@ -101,7 +101,7 @@ func TestHarmlessFlagsOnlyWarn(t *testing.T) {
 	}
 }
 
-// Each flag of a command on keys must change its requests or its result, or cause a warning.
+// Each flag of a command on keys must change its requests or its result.
 func TestKeyCommandsUseEveryFlag(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	t.Parallel()
@@ -124,7 +124,7 @@ func TestKeyCommandsUseEveryFlag(t *testing.T) {
 		mu.Lock()
 		defer mu.Unlock()
 		defer func() { requests = nil }()
-		return fmt.Sprint(result.code, requests, strings.Contains(result.err, "a flag is ignored"))
+		return fmt.Sprint(result.code, requests)
 	}
 	parser := newParser(t.Context(), new(base.Env), new(commandLine))
 	for line := range strings.SplitSeq(`put b/k v, get b/k, delete b/k, list b, expire b/k, expire b/k 1h, bucket set b, bucket delete b,

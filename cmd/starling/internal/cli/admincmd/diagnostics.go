@@ -36,7 +36,7 @@ type diagnosticFlags struct {
 type SlowLogCmd struct {
 	diagnosticFlags
 
-	Limit int `default:"20" excludes:"reset,threshold" lenient:"" placeholder:"COUNT" help:"Show at most this many requests, up to 1000."`
+	Limit int `default:"20" excludes:"reset,threshold" placeholder:"COUNT" help:"Show at most this many requests, up to 1000."`
 
 	Reset     bool           `xor:"change" help:"Empty the slow log."`
 	Threshold *time.Duration `xor:"change" placeholder:"DURATION" help:"Log requests that take at least this long, until the node restarts."`

@@ -18,7 +18,7 @@ type DoctorCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	BeforeStart bool `excludes:"endpoint" lenient:"" help:"Check this machine and --config before a node starts. Run it as the node's user."`
+	BeforeStart bool `excludes:"endpoint" help:"Check this machine and --config before a node starts. Run it as the node's user."`
 	Rollback    bool `excludes:"before-start" help:"List what blocks a rollback to the previous release, and how to clear it."`
 
 	configToCheck string

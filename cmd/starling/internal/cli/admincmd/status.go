@@ -31,7 +31,7 @@ type StatusCmd struct {
 
 	Admin base.NodeURL `placeholder:"URL" help:"Query the node with this admin address, as host:port."`
 	Key   *base.KeyArg `xor:"what" placeholder:"BUCKET/KEY" help:"Show the key's replicas and the state of each."`
-	N     int          `needs:"key" lenient:"" placeholder:"N" help:"With --key: number of replicas to show, if the key does not have more."`
+	N     int          `needs:"key" placeholder:"N" help:"With --key: number of replicas to show, if the key does not have more."`
 
 	Replicas bool `xor:"what" help:"Compare the replicas of all keys, without repairing them."`
 }

@@ -390,7 +390,7 @@ Examples:
 // Run sets or prints the expiry of a key.
 func (c *ExpireCmd) Run(ctx context.Context, env *base.Env) error {
 	if c.After == "" && (c.W != "" || c.Sync != nil || c.WriteID != "") {
-		base.Printf(env.Stderr, "starling: a flag is ignored, because --w, --sync and --write-id need a TTL: give one, or remove them\n")
+		return base.Usagef("--w, --sync and --write-id need a TTL: give one, or remove them")
 	}
 	after, err := c.parseTTL()
 	if err != nil {

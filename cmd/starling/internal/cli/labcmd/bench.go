@@ -185,12 +185,12 @@ type benchRunCmd struct {
 
 // ownClusterFlags describe the temporary cluster that bench run can start.
 type ownClusterFlags struct {
-	Own int    `excludes:"endpoint" lenient:"" placeholder:"NODES" help:"Start a temporary cluster with this many nodes."`
-	Dir string `needs:"own" lenient:"" type:"path" placeholder:"DIR" help:"With --own: keep the data here instead of deleting it."`
+	Own int    `excludes:"endpoint" placeholder:"NODES" help:"Start a temporary cluster with this many nodes."`
+	Dir string `needs:"own" type:"path" placeholder:"DIR" help:"With --own: keep the data here instead of deleting it."`
 
 	Set map[string]string `needs:"own" placeholder:"KEY=VALUE" help:"With --own: a serve setting for every node, such as durability=async."`
 
-	PortBase int `needs:"own" lenient:"" default:"18700" placeholder:"PORT" help:"With --own: node i gets the client port PORT+i."`
+	PortBase int `needs:"own" default:"18700" placeholder:"PORT" help:"With --own: node i gets the client port PORT+i."`
 }
 
 // requestFlags are the options of each request that bench run sends.

@@ -24,7 +24,7 @@ type ChaosCmd struct {
 
 	// The --cluster flag deliberately ignores STARLING_ENDPOINT, because that variable may name a production
 	// cluster.
-	Cluster []base.NodeURL `group:"staging" excludes:"nodes,port-base,set,filesystem,disk-mb,source" lenient:"" placeholder:"URL" help:"Use these nodes of a running cluster instead of starting one."` //nolint:lll // a tag cannot be wrapped
+	Cluster []base.NodeURL `group:"staging" excludes:"nodes,port-base,set,filesystem,disk-mb,source" placeholder:"URL" help:"Use these nodes of a running cluster instead of starting one."` //nolint:lll // a tag cannot be wrapped
 
 	Script     string       `group:"staging" type:"existingfile" placeholder:"FILE" help:"Fault script: FILE inject|heal KIND NODE."`
 	Admin      base.NodeURL `group:"staging" placeholder:"URL" help:"Compare replicas through this admin port."`
