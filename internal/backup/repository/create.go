@@ -205,20 +205,16 @@ func (b *creation) chooseBase(ctx context.Context) (resumes bool, err error) {
 }
 
 // findParent sets b.Generation, and returns the latest backup of that generation, or nil if it has none.
-//
-// Release 0.6 records no generation. So if it has taken a backup since, that may have been the repair of the parent, or may itself
-// build on a damaged fold. Neither can be trusted, and a new generation begins.
 func (b *creation) findParent(ctx context.Context) (last *backup.Manifest, err error) {
 	if b.Generation, err = b.loadGeneration(ctx); err != nil {
 		return nil, err
 	}
 	var otherCluster error
-	isFirst, mayBeRepaired := true, false
+	isFirst := true
 	last, err = b.findLatest(ctx, func(m *backup.Manifest) bool {
 		if isFirst {
 			isFirst, otherCluster = false, b.checkCluster(m)
 		}
-		mayBeRepaired = mayBeRepaired || (m.Generation == 0 && b.Generation > 0 && m.Chain == nil)
 		return otherCluster != nil || m.Generation >= b.Generation
 	})
 	switch {
@@ -227,8 +223,6 @@ func (b *creation) findParent(ctx context.Context) (last *backup.Manifest, err e
 	case errors.Is(err, ErrNoBackup):
 	case err != nil:
 		return nil, fmt.Errorf("read the last backup: %w", err)
-	case mayBeRepaired:
-		last, b.Generation = nil, last.Generation+1
 	default:
 		b.Generation = last.Generation
 	}
@@ -618,35 +612,19 @@ func (b *creation) putManifest(ctx context.Context, name string, sealed []byte, 
 	return b.Put(ctx, name, sealed)
 }
 
-// claimID stores the claim for a manifest, and returns its name and all claims and manifests. It prefers [claimDir], where
-// release 0.7 looks for rivals.
+// claimID stores the claim for a manifest, and returns its name and all claims and manifests.
 func (v *Repository) claimID(ctx context.Context, manifest string) (name string, listed []File, err error) {
-	for _, dir := range []string{claimDir, substituteClaimDir} {
-		name = dir + manifest
-		// An empty upload would have no Content-Length, which some stores require.
-		if err = v.Put(ctx, name, []byte("\n")); !errors.Is(err, ErrDenied) {
-			break
-		}
-	}
-	if err != nil {
+	name = claimDir + manifest
+	// An empty upload would have no Content-Length, which some stores require.
+	if err := v.Put(ctx, name, []byte("\n")); err != nil {
 		return name, nil, err
 	}
-	claims, err := v.listClaims(ctx) // first, because a claim is removed once its manifest is stored
+	claims, err := v.listFiles(ctx, claimDir) // first, because a claim is removed once its manifest is stored
 	if err != nil {
 		return name, nil, err
 	}
 	manifests, err := v.listFiles(ctx, manifestDir)
 	return name, append(claims, manifests...), err
-}
-
-// listClaims returns the claims that the credentials may list.
-func (v *Repository) listClaims(ctx context.Context) ([]File, error) {
-	usual, err := v.listFiles(ctx, claimDir)
-	if err != nil && !errors.Is(err, ErrDenied) {
-		return nil, err
-	}
-	substitutes, err := v.listFiles(ctx, substituteClaimDir)
-	return append(usual, substitutes...), err
 }
 
 // packer collects records into compressed files (packs) and stores them.

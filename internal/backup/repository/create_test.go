@@ -87,13 +87,6 @@ func (d slowDir) Put(ctx context.Context, name string, data []byte) error {
 }
 
 func TestConcurrentBackupsGetDifferentIDs(t *testing.T) {
-	for _, narrow := range []int{0, 1, 3, 4} {
-		t.Run(strconv.Itoa(narrow)+" with narrow credentials", func(t *testing.T) { testConcurrentBackups(t, narrow) })
-	}
-}
-
-func testConcurrentBackups(t *testing.T, narrow int) {
-	t.Helper()
 	dir := repository.Dir(t.TempDir())
 	synctest.Test(t, func(t *testing.T) {
 		v := &repository.Repository{Backend: slowDir{dir}}
@@ -103,12 +96,8 @@ func testConcurrentBackups(t *testing.T, narrow int) {
 			backups.Go(func() {
 				c := newCluster("one")
 				c.put(key(i), "v")
-				writer := *v
-				if i < narrow {
-					writer.Backend = narrowStore{Backend: v.Backend}
-				}
 				var err error
-				if stored[i], err = writer.Create(t.Context(), c, c.creation()); err != nil {
+				if stored[i], err = v.Create(t.Context(), c, c.creation()); err != nil {
 					t.Error(err)
 				}
 			})
@@ -121,7 +110,7 @@ func testConcurrentBackups(t *testing.T, narrow int) {
 				t.Errorf("%s does not select its backup: %v", want.ID, err)
 			}
 		}
-		if claims := listClaims(t, dir); len(claims) > 0 {
+		if claims, _ := dir.List(t.Context(), "claims/"); len(claims) > 0 {
 			t.Errorf("claims are left: %v", claims)
 		}
 	})

@@ -12,7 +12,7 @@ import (
 
 // This file remembers which backups and segments were found damaged.
 //
-// A damage mark is an empty file in [manifestDir], which all credentials of a writer cover. It is named after the manifest or
+// A damage mark is an empty file in [manifestDir]. It is named after the manifest or
 // segment, and does not match [storedName], so earlier releases ignore it.
 
 const damageSuffix = ".damaged"

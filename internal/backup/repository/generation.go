@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/starling-kv/starling/internal/backup"
 )
@@ -26,102 +25,44 @@ const generationFile = "generation"
 // errRetired means that a chain belongs to another generation than its repository.
 var errRetired = errors.New("a full backup was taken, damage was found, or the repository was emptied")
 
-// storedGeneration is the state of [generationFile] or of [substituteGeneration].
-type storedGeneration struct {
-	number uint64    // 0 if the file is missing or damaged; the next backup then replaces it
-	denial error     // not nil if the credentials may not read the file
-	stored time.Time // when a file that may not be read was stored; zero if no listing shows it
+// formerGenerationFile is where release 0.8 stored the generation if its credentials did not cover [generationFile].
+const formerGenerationFile = manifestDir + generationFile
+
+// loadGeneration returns the repository's generation.
+func (v *Repository) loadGeneration(ctx context.Context) (generation uint64, err error) {
+	for _, name := range []string{generationFile, formerGenerationFile} {
+		number, err := v.readGeneration(ctx, name)
+		if err != nil {
+			return 0, fmt.Errorf("read the repository's generation: %w", err)
+		}
+		generation = max(generation, number)
+	}
+	return generation, nil
 }
 
-func (v *Repository) readGeneration(ctx context.Context, name string) (g storedGeneration, err error) {
+// readGeneration returns 0 if the file is missing or damaged. The next backup then replaces it.
+func (v *Repository) readGeneration(ctx context.Context, name string) (uint64, error) {
 	text, err := v.Get(ctx, name)
-	switch {
-	case errors.Is(err, ErrDenied):
-		g.denial = err
-		g.stored, err = v.findStoreTime(ctx, name)
-	case errors.Is(err, ErrNoFile):
-		err = nil
-	case err == nil:
-		if number, invalid := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 32); invalid == nil {
-			g.number = number
+	if errors.Is(err, ErrDenied) { // under some policies, a store reports a missing file as a denial
+		if files, listErr := v.Backend.List(ctx, name); listErr == nil && len(files) == 0 {
+			return 0, nil
 		}
 	}
-	return g, err
-}
-
-// findStoreTime returns when a file was stored, or the zero time if it is missing.
-func (v *Repository) findStoreTime(ctx context.Context, name string) (time.Time, error) {
-	files, err := v.Backend.List(ctx, name)
-	if err != nil || len(files) == 0 || files[0].Name != name {
-		return time.Time{}, err
-	}
-	return files[0].Time, nil
-}
-
-// loadGenerations reads both files. The repository's generation is the higher of their numbers.
-func (v *Repository) loadGenerations(ctx context.Context) (usual, substitute storedGeneration, err error) {
-	if usual, err = v.readGeneration(ctx, generationFile); err == nil || errors.Is(err, ErrDenied) {
-		substitute, err = v.readGeneration(ctx, substituteGeneration)
-	}
-	if err == nil && !substitute.stored.IsZero() { // otherwise the file is missing, which some policies report as a denial
-		err = substitute.denial
-	}
-	if err == nil && !usual.stored.IsZero() {
-		substitute.number, err = v.followUnreadable(ctx, usual.stored, substitute.number)
-	}
-	if err != nil {
-		err = fmt.Errorf("read the repository's generation: %w", err)
-	}
-	return usual, substitute, err
-}
-
-// followUnreadable raises the substitute above all backups if [generationFile], which this writer may not read, was stored after it.
-// It returns the substitute's number. Otherwise a report of damage would be lost:
-//
-//  1. An operator verifies a backup with wider credentials, finds damage, and raises generationFile.
-//  2. The scheduled job reads only the substitute, and builds on the damaged backup.
-func (v *Repository) followUnreadable(ctx context.Context, raised time.Time, number uint64) (uint64, error) {
-	followed, err := v.findStoreTime(ctx, substituteGeneration)
-	if err != nil || !raised.After(followed) {
-		return number, err
-	}
-	all, err := v.List(ctx)
-	if err != nil {
+	if err != nil && !errors.Is(err, ErrNoFile) {
 		return 0, err
 	}
-	for _, b := range all {
-		if b.Err == nil {
-			number = max(number, b.Generation)
-		}
+	if number, invalid := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 32); invalid == nil {
+		return number, nil
 	}
-	return number + 1, v.Put(ctx, substituteGeneration, fmt.Appendln(nil, number+1))
+	return 0, nil
 }
 
-func (v *Repository) loadGeneration(ctx context.Context) (uint64, error) {
-	usual, substitute, err := v.loadGenerations(ctx)
-	return max(usual.number, substitute.number), err
-}
-
-// raiseGeneration raises [generationFile] if it can, because release 0.7 reads only that file. It raises the substitute if
-// it cannot, or if another writer uses the substitute.
+// raiseGeneration stores a generation, unless the repository has that one or a higher one.
 func (v *Repository) raiseGeneration(ctx context.Context, to uint64) error {
-	usual, substitute, err := v.loadGenerations(ctx)
-	to = max(to, substitute.number)
-	if err != nil || usual.number >= to {
+	if stored, err := v.loadGeneration(ctx); err != nil || stored >= to {
 		return err
 	}
-	text := fmt.Appendln(nil, to)
-	if err = usual.denial; err == nil {
-		err = v.Put(ctx, generationFile, text)
-	}
-	// After a write of the usual file, the substitute is written even if its number stays: see followUnreadable.
-	switch isDenied := errors.Is(err, ErrDenied); {
-	case (err == nil && substitute.number > 0) || (isDenied && substitute.number < to):
-		return v.Put(ctx, substituteGeneration, text)
-	case isDenied:
-		return nil
-	}
-	return err
+	return v.Put(ctx, generationFile, fmt.Appendln(nil, to))
 }
 
 // NoteDamage records that a backup, or a restore point that builds on it, is damaged. If new backups could share its files, the

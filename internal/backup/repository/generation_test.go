@@ -74,7 +74,7 @@ func TestRepairLasts(t *testing.T) {
 	}
 }
 
-// A follower of release 0.6, or one whose fold was under way, stores a backup with the damaged pack after the repair.
+// A follower whose fold was under way stores a backup with the damaged pack after the repair.
 func TestBackupSkipsFoldOfEarlierGeneration(t *testing.T) {
 	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
 		f.mustSucceed(f.stop())
@@ -158,32 +158,4 @@ func TestLatestSkipsDamagedChainAfterRepair(t *testing.T) {
 			}
 		})
 	}
-}
-
-func TestRepairByRelease06Lasts(t *testing.T) {
-	runFollowed(t, 5*time.Second, func(t *testing.T, f *followed) { //nolint:thelper // this is the body of the test
-		f.mustSucceed(f.stop())
-		f.createNow(inFull)
-		for _, pack := range f.listFiles("packs/") {
-			f.mustSucceed(f.repo.Put(t.Context(), pack.Name, make([]byte, pack.Size)))
-		}
-		// The first backup of another repository has no generation either.
-		advanceTime(time.Minute)
-		damaged, other := f.repo, &repository.Repository{Backend: repository.Dir(t.TempDir()), Key: f.repo.Key}
-		f.repo = other
-		f.createNow(incrementally)
-		for _, dir := range []string{"packs/", "index/", "backups/"} {
-			files, err := other.Backend.List(t.Context(), dir)
-			f.mustSucceed(err)
-			for _, file := range files {
-				data, err := other.Get(t.Context(), file.Name)
-				f.mustSucceed(errors.Join(err, damaged.Put(t.Context(), file.Name, data)))
-			}
-		}
-		f.repo = damaged
-		f.checkWhole(f.createNow(incrementally))
-		if m := f.createNow(incrementally); m.New != 0 {
-			t.Errorf("the next backup has written %d bytes again", m.New)
-		}
-	})
 }

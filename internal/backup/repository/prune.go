@@ -128,11 +128,8 @@ func (v *Repository) removeManifests(ctx context.Context, removed []ListEntry, o
 
 // listUnneeded returns the indexes and packs that only removed backups refer to, the orphans, and the leftover claims.
 func (v *Repository) listUnneeded(ctx context.Context, needed, old map[string]bool, now time.Time) ([]File, error) {
-	all, err := v.listClaims(ctx)
-	if err != nil {
-		return nil, err
-	}
-	for _, dir := range []string{indexDir, packDir} {
+	var all []File
+	for _, dir := range []string{claimDir, indexDir, packDir} {
 		files, err := v.listFiles(ctx, dir)
 		if err != nil {
 			return nil, err

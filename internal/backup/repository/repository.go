@@ -34,13 +34,6 @@ const (
 	compressedSuffix = ".zst"
 )
 
-// Credentials that were made for release 0.6 may not cover [claimDir] and [generationFile]. A writer that is denied access
-// to them uses these substitutes, which every writer reads. They do not match [storedName], so no release takes them for manifests.
-const (
-	substituteClaimDir   = manifestDir + claimDir
-	substituteGeneration = manifestDir + generationFile
-)
-
 // Repository holds the backups of one cluster.
 type Repository struct {
 	Backend

@@ -3,10 +3,8 @@ package repository
 import (
 	"cmp"
 	"context"
-	"errors"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -155,9 +153,7 @@ func (v *Repository) removeFiles(ctx context.Context, files []File, out *PruneRe
 	for i, f := range files {
 		group.Go(func() error {
 			err := v.Remove(running, f.Name)
-			if isKept[i] = err != nil; errors.Is(err, ErrDenied) && strings.HasPrefix(f.Name, claimDir) {
-				return nil // a writer with wider credentials has left this claim
-			}
+			isKept[i] = err != nil
 			return err
 		})
 	}
