@@ -1306,7 +1306,7 @@ components:
   schemas:
     Error:
       go: kv.Error
-      description: An error. Test `code`, which is stable across releases, and not `message`.
+      description: An error. Test `code`, and not `message`, which may change without notice.
       properties:
         outcome: {description: Whether a failed write may have taken effect. Assume `unknown` if you receive no response.}
         acked: {description: The replicas that stored the write.}

@@ -10,8 +10,8 @@
 //   - base holds the parts that all of them share.
 //
 // The exported fields of a command's struct are its flags and arguments, so renaming a field renames a flag. Scripts depend on
-// the commands, flags, environment variables, JSON output and exit codes, which must stay compatible. Tables and messages
-// are for people and may change.
+// the commands, flags, environment variables, JSON output and exit codes, so a change to those needs an upgrade step in
+// CHANGELOG.md. Tables and messages are for people and may change.
 package cli
 
 import (
