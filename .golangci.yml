@@ -1,86 +1,86 @@
-# Every linter of golangci-lint v2.16.0 is on. One that is off, or changed, says
-# why beside it. A finding is silenced where it stands, by name and with a
-# reason, or not at all.
+# All linters of golangci-lint v2.16.0 are enabled, except those listed below.
+# Each exception and setting has a comment that gives the reason. To suppress a
+# single finding, add a nolint comment that names the linter and the reason.
 version: "2"
 
 run:
-  build-tags: [e2e, clients] # the tests that start processes are linted too
+  build-tags: [e2e, clients] # also lint the tests that start processes
 
 linters:
   default: all
   disable:
-    - containedctx      # a call in flight is a value that carries its deadline
-    - depguard          # internal/dev/layers judges imports, and gives the reason
-    - err113            # only an error that somebody matches needs a name; errorlint checks how it is matched
-    - exhaustruct       # deprecated for exhaustruct_v5
-    - exhaustruct_v5    # zero values mean something here, and mean it on purpose
-    - funcorder         # a helper stands beneath its caller, exported or not
-    - gochecknoglobals  # Go has no constant tables; review sees that nobody writes to one
-    - gocyclo           # cyclop counts the same
-    - gomodguard        # deprecated for gomodguard_v2
-    - ireturn           # engines and transports are handed out as the contract they were tested against
-    - maintidx          # a formula over what cyclop, gocognit and funlen measure
-    - mnd               # widths and offsets of a format read best as numbers; limits have names by review
-    - nlreturn          # blank lines part thoughts, not statements
-    - noinlineerr       # an error in its if lives no longer than its check
-    - nonamedreturns    # a name tells two results of one type apart; nakedret forbids relying on it
-    - paralleltest      # testing/synctest forbids it in bubbles, and pure tests take milliseconds
-    - tagalign          # command-line tags hold sentences, which no column holds
-    - testpackage       # decisions are tested from inside, where their parts are
-    - varnamelen        # a name is as long as its scope is wide
-    - wrapcheck         # an error is wrapped where there is something to add, not at every return
-    - wsl               # deprecated for wsl_v5
-    - wsl_v5            # as nlreturn
+    - containedctx      # a struct that represents a running request holds its context
+    - depguard          # internal/dev/layers checks imports
+    - err113            # only errors that callers test for need a variable
+    - exhaustruct       # deprecated, and replaced by exhaustruct_v5
+    - exhaustruct_v5    # struct literals leave out fields whose zero value is the default
+    - funcorder         # a helper follows its caller, whether or not it is exported
+    - gochecknoglobals  # lookup tables must be variables, because Go has no constant maps or slices
+    - gocyclo           # cyclop measures the same complexity
+    - gomodguard        # deprecated, and replaced by gomodguard_v2
+    - ireturn           # constructors of storage engines and transports return interfaces
+    - maintidx          # cyclop, gocognit and funlen already limit complexity and length
+    - mnd               # field widths and offsets in binary formats are clearer as numbers
+    - nlreturn          # it requires a blank line before every return
+    - noinlineerr       # "if err := f(); err != nil" keeps the scope of err small
+    - nonamedreturns    # names document results of the same type; nakedret forbids bare returns
+    - paralleltest      # testing/synctest forbids t.Parallel, and most other tests are too fast to need it
+    - tagalign          # the tags of command-line flags contain help texts, which are too long to align
+    - testpackage       # many tests need unexported names
+    - varnamelen        # short names suit short scopes
+    - wrapcheck         # wrap an error only where that adds information
+    - wsl               # deprecated, and replaced by wsl_v5
+    - wsl_v5            # it requires blank lines between most statements
 
   settings:
     cyclop:
-      max-complexity: 15 # a decoder or a merge is one flat switch; nested code meets gocognit first
+      max-complexity: 15 # allows the flat switch of a decoder; gocognit limits nesting
     dupword:
-      ignore: [least, most, KEY] # names of bounds: "at most most bytes"; of a key in a command
+      ignore: [least, most, KEY] # parameter names, as in "at most most bytes", and a placeholder in help texts
     embeddedstructfieldcheck:
-      empty-line: false # a struct of three fields needs no paragraphs
+      empty-line: false # small structs need no blank line after their embedded fields
     errcheck:
-      check-type-assertions: true # an unchecked assertion is a panic in waiting
+      check-type-assertions: true # an unchecked type assertion can panic
     exhaustive:
-      default-signifies-exhaustive: true # a default is a decision about the rest; internal/dev/layers forbids one for item kinds
+      default-signifies-exhaustive: true # internal/dev/layers forbids a default case in switches on item kinds
     forbidigo:
       forbid:
         - pattern: ^(fmt\.Print(|f|ln)|print|println)$
           msg: write to a given io.Writer, or log
         - pattern: ^context\.TODO$
-          msg: take a context, or say with context.Background that this is a root
+          msg: accept a context as a parameter, or use context.Background at the top level
     funlen:
-      lines: 60 # a function fits on a screen
-      statements: 45 # the same, for dense ones
+      lines: 60 # a function should fit on a screen
+      statements: 45 # also limits functions with several statements per line
     gocognit:
-      min-complexity: 20 # beyond that the branches no longer fit in a head
+      min-complexity: 20 # functions with more nested branches are hard to follow
     goconst:
-      ignore-tests: true # a test reads best with its values in it
+      ignore-tests: true # tests are clearer with literal values
     gosec:
       excludes:
-        - G104 # errcheck does it
-        - G115 # a decoder bounds a number before it converts it, which the rule cannot see
-        - G304 # the operator names the files
-        - G404 # jitter and simulations need randomness with a seed; secrets take crypto/rand
+        - G104 # unhandled errors: errcheck reports them
+        - G115 # integer conversions: the rule cannot see that decoders check the range first
+        - G304 # file paths from variables: the operator chooses the paths
+        - G404 # math/rand: jitter and simulations need seeds; secrets use crypto/rand
     govet:
-      enable-all: true # the passes that are off by default are off for old code
+      enable-all: true # includes the analyzers that go vet does not run by default
       disable:
-        - fieldalignment # fields stand in the order in which they are explained
-        - shadow # err in an inner scope is idiom; nilness and ineffassign find the mistakes
+        - fieldalignment # fields are ordered for the reader, not by size
+        - shadow # shadowing err is idiomatic; nilness and ineffassign find the real mistakes
     interfacebloat:
-      max: 10 # declared by who uses them; one object is passed once, not as several interfaces
+      max: 10 # a consumer declares one interface for each object that it uses
     lll:
-      line-length: 140 # beyond any screen; comments wrap at 80 by hand
+      line-length: 140 # the same limit as for prose
     nakedret:
-      max-func-lines: 0 # a return says what it returns
+      max-func-lines: 0 # forbids bare returns in all functions
     nolintlint:
-      require-explanation: true # a silenced finding is a claim
-      require-specific: true # about one linter
+      require-explanation: true # a nolint comment must give a reason
+      require-specific: true # and must name the linter
     perfsprint:
-      strconcat: false # a format reads better than a chain of pluses
+      strconcat: false # fmt.Sprintf is often clearer than concatenation
     revive:
-      enable-default-rules: true # among them: exported names and packages are documented
-      rules: # beyond the default ones
+      enable-default-rules: true # these require comments on exported names and packages
+      rules: # in addition to the default rules
         - name: atomic
         - name: constant-logical-expr
         - name: datarace
@@ -102,61 +102,61 @@ linters:
     staticcheck:
       checks:
         - all
-        - -ST1000 # revive asks for package comments
-        - -ST1020 # revive reads comments on exported functions,
-        - -ST1021 # on exported types,
-        - -ST1022 # and on exported variables
-        - -QF1008 # a written embedded field says whose the promoted one is
+        - -ST1000 # package comments: revive checks them
+        - -ST1020 # comments on exported functions: revive checks them
+        - -ST1021 # comments on exported types: revive checks them
+        - -ST1022 # comments on exported variables: revive checks them
+        - -QF1008 # naming an embedded field in a selector shows where the member comes from
     tagliatelle:
       case:
         rules:
-          json: snake # as in every JSON that the cluster speaks
-          toml: kebab # as the flags
+          json: snake # the style of all JSON in the API
+          toml: kebab # the same style as command-line flags
 
   exclusions:
-    warn-unused: true # an exclusion that excludes nothing goes
+    warn-unused: true # reports exclusions that are no longer needed
     rules:
       - path: _test\.go$|/[a-z]+test/
         linters:
-          - cyclop    # a test that walks a whole story,
-          - dupl      # a table whose rows look alike,
-          - funlen    # a table that is long
-          - gocognit  # and a model with its loops are all fine to read,
-          - gosec     # and nobody attacks a test
-          - noctx     # or waits longer for it than the test's own deadline
+          - cyclop    # a test may check a long scenario
+          - dupl      # the rows of a test table look alike
+          - funlen    # test tables are long
+          - gocognit  # model-based tests have nested loops
+          - gosec     # tests handle no untrusted input
+          - noctx     # the timeout of go test limits every call
       - path: _test\.go$|/[a-z]+test/
-        linters: [errcheck] # nor is closing what most tests are about
+        linters: [errcheck] # tests may ignore errors during cleanup
         text: (Close|Shutdown)`? is not checked
       - path: ^internal/redis/
-        linters: [goconst] # the table of commands reads best with its values in it
+        linters: [goconst] # the table of commands is clearer with literal values
       - path: ^chaos/replay/
-        linters: [goconst] # so do the templates of commands
+        linters: [goconst] # the templates of commands are clearer with literal values
       - path: ^chaos/replay/.*_test
         linters: [contextcheck] # a history that has begun must finish after the workers' context has ended
       - path: ^docs/examples/
         linters: [goconst] # each function of an example can be copied by itself
       - path: ^cmd/starling/internal/cli/|^internal/dev/devcluster/.*_test
-        linters: [forbidigo] # printing is what a command does
+        linters: [forbidigo] # commands print their results
         text: fmt\.Print
-      - path: ^chaos/sim/mutants/ # a tool for developers,
+      - path: ^chaos/sim/mutants/ # a tool for developers
         linters:
-          - funlen   # whose table of source edits is long,
-          - goconst  # names the same files again and again,
-          - lll      # quotes source as it is,
-          - gocognit # and walks syntax trees;
-          - gosec    # what it runs and reads is this repository
+          - funlen   # its tables of source edits are long
+          - goconst  # the tables repeat file names
+          - lll      # the tables quote source lines without wrapping them
+          - gocognit # it walks syntax trees
+          - gosec    # it reads and runs only this repository
 
 formatters:
   enable:
     - gci # imports in three groups: standard library, third parties, this module
-    - gofumpt # gofmt, and no two ways to write the same
+    - gofumpt # a stricter gofmt
   settings:
     gci:
       sections: [standard, default, localmodule]
     gofumpt:
       extra:
-        group-params: true # a type once for all the parameters that have it
+        group-params: true # writes "a, b int" instead of "a int, b int"
 
 issues:
-  max-issues-per-linter: 0 # show all,
-  max-same-issues: 0 # and every repetition
+  max-issues-per-linter: 0 # no limit
+  max-same-issues: 0 # no limit
