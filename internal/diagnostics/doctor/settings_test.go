@@ -18,10 +18,10 @@ func setSettings(s *State, node string, settings schema.Settings) {
 func TestExactlyTheSharedSettingsAreCompared(t *testing.T) {
 	for _, d := range setting.All {
 		s := healthyState()
-		setSettings(&s, "n1", schema.Settings{Shared: setting.Values{d.Name: ""}})
+		setSettings(&s, "n1", schema.Settings{Shared: setting.Values{d.Name: "0"}})
 		setSettings(&s, "n2", schema.Settings{Shared: setting.Values{d.Name: "1"}})
 		first := Examine(s, now)[0]
-		if warns := d.Risk != "" && strings.HasSuffix(first.Text, d.Name+" is unset on n1 and 1 on n2"); warns != (d.Scope == setting.Shared) {
+		if warns := d.Risk != "" && strings.HasSuffix(first.Text, d.Name+" is 0 on n1 and 1 on n2"); warns != (d.Scope == setting.Shared) {
 			t.Errorf("%s is %s: %v", d.Name, d.Scope, first)
 		}
 	}
