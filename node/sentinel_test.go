@@ -24,7 +24,7 @@ func TestSentinelPortRepliesLikeRealSentinel(t *testing.T) {
 	if b, err := os.ReadFile("../internal/redis/testdata/sentinel.json"); err != nil || json.Unmarshal(b, &recorded) != nil {
 		t.Fatal("cannot read the recording:", err)
 	}
-	settings := RedisSettings{Listen: "127.0.0.1:0", SentinelListen: "127.0.0.1:0", Mode: redis.StandaloneMode}
+	settings := RedisSettings{Listen: "127.0.0.1:0", SentinelListen: "127.0.0.1:0", Mode: "standalone"}
 	nodes := startRedisPorts(t, settings, settings, settings)
 	c := client.NewClient(&client.Options{Addr: nodes[0].listeners.sentinel.Addr().String(), Protocol: 2, ReadTimeout: time.Minute})
 	defer c.Close()
