@@ -21,14 +21,14 @@ type csvParser struct {
 
 	allowShortRows bool
 
-	in      scanner
-	quoting quotingCheck
+	in scanner
 
-	hasRows   bool // a row has been read
-	hasIndex  bool // an unnamed column at the left has data
-	shortRows int  // the number of rows that lack their last cells
-	shortLine int  // the line of the first one
-	totalLine int  // the line of the latest row if it looks like a spreadsheet's totals, and otherwise 0
+	hasRows    bool // a row has been read
+	hasIndex   bool // an unnamed column at the left has data
+	shortRows  int  // the number of rows that lack their last cells
+	shortLine  int  // the line of the first one
+	mergedLine int  // the first line of a row that would be several complete rows if quotes were text, or 0
+	totalLine  int  // the line of the latest row if it looks like a spreadsheet's totals, and otherwise 0
 }
 
 var totalLabel = regexp.MustCompile(`(?i)^\s*((grand )?totals?|sum):?\s*$`)
@@ -53,8 +53,7 @@ func newCSVParser(in *bufio.Reader, head []byte, o Options) (*csvParser, error) 
 		}
 	}
 	_, _ = in.Discard(h.offset) // cannot fail, because these bytes are buffered
-	p.in = scanner{in: in, separator: h.separator, quoting: o.Quoting, maxCells: len(h.names), lines: max(0, h.line-1)}
-	p.quoting = quotingCheck{header: h, mayBePlain: p.in.mayBePlain()}
+	p.in = scanner{in: scanLines(in, head), separator: h.separator, isPadded: h.isPadded, options: o, lines: max(0, h.line-1)}
 	if h.line == 0 {
 		return p, nil
 	}
@@ -75,13 +74,29 @@ func (p *csvParser) readRecord() (record, error) {
 		switch r, err := p.in.readRecord(); {
 		case err != nil:
 			return r, err
-		case r.line != p.header.line && !r.hasExtraText && !slices.ContainsFunc(r.cells, hasText):
-		case p.in.quoting == QuotingDetect:
-			return r, p.quoting.addRecord(r)
+		case r.line != p.header.line && !slices.ContainsFunc(r.cells, hasText):
+		case p.in.options.Quoting == QuotingDefault:
+			if p.mergedLine == 0 && p.resemblesRows(r) {
+				p.mergedLine = r.line
+			}
+			return r, checkDefaultQuoting(r, p.header)
 		default:
 			return r, nil
 		}
 	}
+}
+
+// resemblesRows reports whether a record has several lines, each with as many separators as the header.
+func (p *csvParser) resemblesRows(r record) bool {
+	if p.header.isQuoted || !strings.Contains(r.text, "\n") { // a program that quotes the header also quotes cells
+		return false
+	}
+	for line := range strings.Lines(r.text) {
+		if strings.Count(line, string(p.header.separator)) != len(p.header.names)-1 {
+			return false
+		}
+	}
+	return true
 }
 
 func (p *csvParser) readRow() (row Row, keyParts []string, err error) {
@@ -89,8 +104,8 @@ func (p *csvParser) readRow() (row Row, keyParts []string, err error) {
 	if row.Line = r.line; err != nil {
 		return row, nil, err
 	}
-	cells := slices.Grow(r.cells, len(p.header.names)-len(r.cells))[:len(p.header.names)]
-	clear(cells[len(r.cells):])
+	cells := make([]string, len(p.header.names))
+	copy(cells, r.cells)
 	if p.header.isPadded {
 		for i := range cells {
 			cells[i] = strings.TrimSpace(cells[i])
@@ -121,14 +136,14 @@ func (p *csvParser) checkLength(r record) error {
 	const orAllow = ", or add --allow-short-rows if its other cells are empty"
 	var remedy string
 	// R writes one more cell in every row than in the header. Quotes distinguish an empty last cell from a trailing separator.
-	mayHaveRowName := !p.hasRows && r.count == len(p.header.names)+1 && r.endsWithQuote
+	mayHaveRowName := !p.hasRows && len(r.cells) == len(p.header.names)+1 && strings.HasSuffix(r.text, `"`)
 	switch {
-	case r.hasExtraText || mayHaveRowName:
+	case slices.ContainsFunc(r.cells[min(len(r.cells), len(p.header.names)):], hasText) || mayHaveRowName:
 		remedy = fmt.Sprintf("correct or remove the row, and quote cells that contain %q; "+
 			"or choose another header with --header-line, or add --row-names if the header omits the first column", p.header.separator)
 	case p.allowShortRows || !p.header.isShort(r):
 		return nil
-	case r.count == 1:
+	case len(r.cells) == 1:
 		remedy = "remove it if it is a comment or a footer" + orAllow
 	case !r.isTerminated:
 		remedy = "check whether the file is truncated" + orAllow
@@ -140,7 +155,7 @@ func (p *csvParser) checkLength(r record) error {
 	if p.header.line > 0 {
 		origin = "the header on " + origin
 	}
-	return fmt.Errorf("%s has %d columns, but this row has %d: %s", origin, len(p.header.names), r.count, remedy)
+	return fmt.Errorf("%s has %d columns, but this row has %d: %s", origin, len(p.header.names), len(r.cells), remedy)
 }
 
 // checkCells checks that the cells are text, and that each one with data has a name.
@@ -201,7 +216,11 @@ func (p *csvParser) encodeObject(cells []string) (string, error) {
 }
 
 func (p *csvParser) listNotes() []string {
-	notes := p.quoting.listNotes()
+	var notes []string
+	if p.mergedLine > 0 {
+		notes = append(notes, fmt.Sprintf("line %d begins a quoted cell whose lines look like rows, but did not become keys: %s",
+			p.mergedLine, quotingRemedy))
+	}
 	if p.hasIndex {
 		notes = append(notes, "the unnamed cells at the start of each row were stored as "+quoteNames(p.header.indexNames))
 	}

@@ -1,7 +1,6 @@
 package rowfile
 
 import (
-	"bufio"
 	"encoding/csv"
 	"encoding/json"
 	"fmt"
@@ -29,12 +28,17 @@ func TestFilesOfCommonPrograms(t *testing.T) {
 		{",,id,column1\na,b,1,c\n", Options{}, `1={"column1_":"a","column2":"b","id":"1","column1":"c"}`, "column2"},
 		{"\"\";\"v\"\n\"Fiat\";1,5\n", Options{KeyFields: []string{"column1"}, ValueField: "v"}, "Fiat=1,5", ""},
 		{"u\tv\nFiat\t1\t2\n", Options{KeyFields: []string{"column1"}, ValueField: "v", HasRowNames: true}, "Fiat=2", ""},
-		{"id\tv\n1\t27\"\n2\t\"A\" b\n3\t{\"a\": \"\"}\n", onlyV, "1=27\"\n2=\"A\" b\n3={\"a\": \"\"}", ""},
+		{"id\tv\n1\t27\"\n2\tthe \"A\" b\n3\t{\"a\": \"\"}\n", onlyV, "1=27\"\n2=the \"A\" b\n3={\"a\": \"\"}", ""},
 		{"id\t5\"\n1\ta\n", Options{}, `1={"id":"1","5\"":"a"}`, ""},
 		{"5\" disks, by, id\nid,v\n1,a\n", onlyV, "1=a", "header is on line 2"},
-		{"id\tv\n1\t\"a\"\n", onlyV, "1=a", "line 2: add --quoting none"},
+		{"\"id\"\t\"v\"\n1\t\"a\"\n2\t\"b\tc\nd\"\n", onlyV, "1=a\n2=b\tc\nd", ""},
+		{"\"id\", \"v\"\n1, \"a, b\"\n", onlyV, "1=a, b", "padded"},
+		{"id,v\r1,\"a\rb\nc\r\nd\"\r2,e\n3,f\r", onlyV, "1=a\rb\nc\r\nd\n2=e\n3=f", ""},
+		{"id,v\n1,a\rb\n2,27\"\n3,\"c,d\"\n", onlyV, "1=a\rb\n2=27\"\n3=c,d", ""},
+		{"id,v\n1," + `C:\\a\n`, onlyV, `1=C:\\a\n`, ""},
+		{"id,v\n1,\"" + strings.Repeat(",", maxCells) + `"`, onlyV, "1=" + strings.Repeat(",", maxCells), ""},
 		{"id\tv\n1\t\"a\t\"\"\"\n", onlyV, "1=a\t\"", ""},
-		{"id\tv\n1\t\"a\n\nb\"\n", onlyV, "1=a\n\nb", "quotes around cells"},
+		{"id\tv\n1\t\"a\n\nb\"\n", onlyV, "1=a\n\nb", ""},
 		{"id\tv\n1\t\"a\n\"\"b\"\"\"\n2\t\"c\td\"\n", onlyV, "1=a\n\"b\"\n2=c\td", ""},
 		{"id,v\n1,\"a\",\n2,b,\"\"\n", onlyV, "1=a\n2=b", ""},
 		{strings.ReplaceAll(films, "\t", ","), onlyV, "1=Cut,1940\n2,b,1941\n3,12", "line 2 begins a quoted cell"},
@@ -59,12 +63,14 @@ func TestErrorsNameTheFlagThatSettlesThem(t *testing.T) {
 		options Options
 		want    string
 	}{
-		{"id\tv\n1\t\"a\"\n2\t5\"\n", 3, "--quoting none", Options{Quoting: QuotingNone}, "1=\"a\"\n2=5\""},
+		{"id\tv\n1\t\"a\"\n2\t5\"\n", 2, "--quoting none", Options{Quoting: QuotingNone}, "1=\"a\"\n2=5\""},
 		{"id\tv\n1\t5\"\n2\t\"a\"\n", 3, "--quoting csv", Options{Quoting: QuotingCSV}, "1=5\"\n2=a"},
 		{"id\tv\n1\t\"a\n2\tb\n", 2, "--quoting none", Options{Quoting: QuotingNone}, "1=\"a\n2=b"},
 		{"id\tv\n1\t\"a\n2\t5\"\n", 2, "--quoting none", Options{Quoting: QuotingNone}, "1=\"a\n2=5\""},
 		{"id\tu\tv\n1\t\"\t\"\n", 2, "--quoting none", Options{Quoting: QuotingNone}, `1="`},
-		{"id,v\n1, \"a,b\"\n", 2, "--quoting csv", Options{Quoting: QuotingCSV}, "1=a,b"},
+		{"id\tv\n1\t\"A\" b\n", 2, "--quoting none", Options{Quoting: QuotingNone}, `1="A" b`},
+		{"id,v\n1," + `27\"`, 2, "--quoting backslash", Options{Quoting: QuotingBackslash}, `1=27"`},
+		{"id,v\n1," + `27\"`, 2, "--quoting csv", Options{Quoting: QuotingCSV}, `1=27\"`},
 		{"id\tv\n1\t" + `"a \"b\""`, 2, "--quoting backslash", Options{Quoting: QuotingBackslash}, `1=a "b"`},
 		{"\"id\"\t\"v\"\n\"1\"\t7\t\"a\"\n", 2, "--row-names", Options{HasRowNames: true}, "7=a"},
 		{"\"id\"\t\"v\"\n\"1\"\t7\t\"\"\n", 2, "--row-names", Options{HasRowNames: true}, "7="},
@@ -89,31 +95,67 @@ func TestErrorsNameTheFlagThatSettlesThem(t *testing.T) {
 }
 
 func TestWrongEncodingIsRefused(t *testing.T) {
-	for _, file := range []string{"id\nZoë", byteOrderMark + "id\n1", "id\n\x81", "id,v\n1," + strings.Repeat("ë", headBytes)} {
+	for _, file := range []string{"id\nZoë", "id\n\x81", "id,v\n1," + strings.Repeat("ë", headBytes)} {
 		if _, _, err := readAll(file, Options{IsWindows1252: true}); err == nil || !strings.Contains(err.Error(), "remove --encoding") {
 			t.Errorf("%.20q: %v", file, err)
 		}
 	}
 }
 
-func TestScannerAgreesWithStandardLibrary(t *testing.T) {
+func TestByteOrderMarkOverridesEncoding(t *testing.T) {
+	if got, _, err := readAll("\xff\xfei\x00d\x00\n\x00\xeb\x00", Options{IsWindows1252: true, ValueField: "id"}); got != "ë=ë\n" {
+		t.Errorf("%q, %v", got, err)
+	}
+}
+
+func TestCellsAreStoredAsWritten(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
-	for i := range 20_000 {
+	escaper := strings.NewReplacer(`\`, `\\`, `"`, `\"`)
+	for i := range 600 {
 		separator := []rune(",\t§")[i%3]
-		parts := []string{string(separator), string(separator) + `"`, `"`, `""`, "a", " ", "\n", "\r", `\`}
-		text := []byte("a")
-		for range random.IntN(10) {
-			text = append(text, parts[random.IntN(len(parts))]...)
+		parts := []string{string(separator), `"`, "q", " ", "\n", "\r", `\`}
+		var standard, escaped, want strings.Builder
+		w := csv.NewWriter(&standard)
+		w.Comma = separator
+		for _, id := range []string{"id", "1", "2", "3"} {
+			cell := "v"
+			if id != "id" {
+				cell = ""
+				for range random.IntN(8) {
+					cell += parts[random.IntN(len(parts))]
+				}
+				want.WriteString(id + "=" + cell + "\n")
+			}
+			_ = w.Write([]string{id, cell})
+			if cell = escaper.Replace(cell); strings.ContainsAny(cell, "\r\n"+string(separator)) {
+				cell = `"` + cell + `"`
+			}
+			escaped.WriteString(id + string(separator) + cell + "\r\n")
 		}
-		standard := csv.NewReader(strings.NewReader(string(text)))
-		standard.Comma = separator
-		want, invalid := standard.Read()
-		s := scanner{in: bufio.NewReaderSize(strings.NewReader(string(text)), 16), separator: separator, maxCells: 20}
-		got, err := s.readRecord()
-		isValid := err == nil && !got.hasLiteralQuote && !got.hasSpaceBefore && !got.hasSpaceAfter
-		isEqual := slices.EqualFunc(got.cells, want, func(a, b string) bool { return strings.ReplaceAll(a, "\r\n", "\n") == b })
-		if isValid != (invalid == nil) || (isValid && !isEqual) {
-			t.Fatalf("%q: %+v, %v, want %q, %v", text, got, err, want, invalid)
+		w.Flush()
+		for quoting, file := range map[Quoting]string{QuotingCSV: standard.String(), QuotingBackslash: escaped.String()} {
+			if got, _, err := readAll(file, Options{Separator: separator, Quoting: quoting, ValueField: "v"}); got != want.String() {
+				t.Fatalf("%q with --quoting %s: %q, %v, want %q", file, quoting, got, err, &want)
+			}
+		}
+	}
+}
+
+func TestOtherEscapesAreRefused(t *testing.T) {
+	for _, c := range []struct {
+		row, want   string
+		hasRowNames bool
+	}{
+		{`1,"C:\data"`, `\data`, false},
+		{`1,\N`, `\N`, false},
+		{`1,a\q`, `\q`, false},
+		{`1,a\`, "is ambiguous", false},
+		{`1,"a""b"`, "use --quoting csv", false},
+		{`"x",1,"\\d"`, "qmethod", true},
+	} {
+		_, _, err := readAll("id,v\n"+c.row, Options{Quoting: QuotingBackslash, HasRowNames: c.hasRowNames})
+		if err == nil || !strings.HasPrefix(err.Error(), "line 2: ") || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%s: %v, want %s", c.row, err, c.want)
 		}
 	}
 }

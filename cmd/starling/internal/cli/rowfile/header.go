@@ -1,7 +1,6 @@
 package rowfile
 
 import (
-	"bufio"
 	"bytes"
 	"fmt"
 	"slices"
@@ -26,6 +25,7 @@ type header struct {
 	width     int      // the number of names that are not empty
 	isPadded  bool     // a name is surrounded by spaces, as in "id, name"
 	isLax     bool     // its quotes do not follow RFC 4180
+	isQuoted  bool     // a name is enclosed in quotes
 	rivalLine int      // the next line that names the key field too, or 0
 
 	// indexNames has generated names for the unnamed columns at the left, where pandas and R write their row labels.
@@ -35,11 +35,13 @@ type header struct {
 // parseHeader reads the record at an offset of head. The result has no names if the record is invalid.
 func parseHeader(head []byte, line, offset int, separator rune, o Options) header {
 	h := header{line: line, offset: offset, separator: separator}
-	s := scanner{in: bufio.NewReader(bytes.NewReader(head[offset:])), separator: separator, quoting: o.Quoting, maxCells: headBytes}
-	if r, err := s.readRecord(); err == nil {
-		h.isPadded = r.hasSpaceBefore || r.hasSpaceAfter || slices.ContainsFunc(r.cells, hasPadding)
-		h.isLax = r.hasLiteralQuote || r.hasSpaceAfter
-		h = h.replaceNames(r.cells, o)
+	for _, isPadded := range []bool{false, true} {
+		s := scanner{in: scanLines(bytes.NewReader(head[offset:]), head), separator: separator, isPadded: isPadded, options: o}
+		if r, err := s.readRecord(); err == nil {
+			h.isPadded = isPadded || slices.ContainsFunc(r.cells, hasPadding)
+			h.isQuoted, h.isLax = r.isQuoted, !r.isQuoted && o.Quoting != QuotingNone && strings.Contains(r.text, `"`)
+			return h.replaceNames(r.cells, o)
+		}
 	}
 	return h
 }
@@ -107,7 +109,8 @@ func listCandidates(head []byte, o Options) (all []candidate) {
 		separators = []rune{o.Separator}
 	}
 	line, offset := 1, 0
-	for text := range bytes.Lines(head) {
+	for lines := scanLines(bytes.NewReader(head), head); lines.Scan(); {
+		text := lines.Bytes()
 		isWanted := line == o.HeaderLine || (o.HeaderLine == 0 && line <= maxTitleLines)
 		if isWanted && len(bytes.TrimSpace(text)) > 0 {
 			for _, separator := range separators {
@@ -171,7 +174,7 @@ func buildHeader(all []candidate, o Options) (header, error) {
 		}
 	}
 	if h.separator = all[0].separator; o.HeaderLine > 0 {
-		h.offset, h.isPadded = all[0].offset, all[0].isPadded
+		h.offset, h.isPadded, h.isQuoted = all[0].offset, all[0].isPadded, all[0].isQuoted
 	}
 	return h, h.checkNames()
 }
@@ -188,7 +191,9 @@ func (h header) findColumn(name string) int {
 }
 
 // isShort reports whether a record lacks the cell of a named column.
-func (h header) isShort(r record) bool { return slices.ContainsFunc(h.names[len(r.cells):], hasText) }
+func (h header) isShort(r record) bool {
+	return len(r.cells) < len(h.names) && slices.ContainsFunc(h.names[len(r.cells):], hasText)
+}
 
 // describeOrigin returns where the names come from, for an error message.
 func (h header) describeOrigin() string {

@@ -1,7 +1,6 @@
 package rowfile
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -13,99 +12,63 @@ type Quoting string
 
 // These are the values of --quoting.
 const (
-	QuotingDetect    Quoting = ""
+	QuotingDefault   Quoting = ""          // like QuotingCSV, but a row that suggests another style is an error
 	QuotingCSV       Quoting = "csv"       // quotes may enclose a cell, in which "" is a quote
-	QuotingBackslash Quoting = "backslash" // quotes may enclose a cell, in which \" is a quote
+	QuotingBackslash Quoting = "backslash" // quotes may enclose a cell; in every cell, \" is a quote and \\ is a backslash
 	QuotingNone      Quoting = "none"      // quotes are ordinary text
 )
 
 const quotingRemedy = "add --quoting none if quotes are ordinary text, or --quoting csv if they enclose cells"
 
-// quotingCheck finds the records whose meaning depends on --quoting, if that flag is missing.
-//
-// A file that is valid by RFC 4180 may come from a CSV writer, so a doubt about it causes only a note, unless a wrong guess
-// would drop rows of plain TSV. In all other files, a doubt is an error.
-type quotingCheck struct {
-	header     header
-	mayBePlain bool // see [scanner.mayBePlain]
-	hasEscapes bool // a cell that does not resemble rows has a doubled quote, which suggests a CSV writer
-
-	// Each of these is the first line of its kind, or 0.
-	quotedLine, literalLine int
-	mergedLine              int // a quoted cell looks like several rows
-}
-
-func (q *quotingCheck) addRecord(r record) error {
-	if r.hasLiteralQuote {
-		q.literalLine = cmp.Or(q.literalLine, r.line)
+// checkDefaultQuoting refuses a record whose writer may have meant another style than [QuotingCSV].
+func checkDefaultQuoting(r record, h header) error {
+	if !r.isQuoted && strings.Contains(r.text, `\"`) {
+		return errors.New(`the row contains \": add --quoting backslash if that stands for a quote, or --quoting csv to keep the backslash`)
 	}
-	if r.hasQuotedCell {
-		if err := q.addQuotedRecord(r); err != nil {
-			return err
-		}
+	// Programs that never quote avoid commas and semicolons as separators, because these are common in text.
+	if !r.isQuoted || h.isQuoted || h.separator == ',' || h.separator == ';' {
+		return nil
 	}
-	doubtfulLine := q.mergedLine
-	if q.mayBePlain {
-		doubtfulLine = q.quotedLine
+	hasCellWith := func(chars string) bool {
+		return slices.ContainsFunc(r.cells, func(cell string) bool { return strings.ContainsAny(cell, chars) })
 	}
-	if doubtfulLine > 0 && q.literalLine > 0 {
-		return fmt.Errorf("quotes enclose a cell on line %d, but are ordinary text on line %d: %s", doubtfulLine, q.literalLine, quotingRemedy)
+	switch hasSeparator, hasLines := hasCellWith(string(h.separator)), hasCellWith("\r\n"); {
+	case hasSeparator && (hasLines || h.isShort(r)):
+		return errors.New("the text between two quotes may be one cell or several: " + quotingRemedy)
+	case !hasSeparator && !hasLines && !hasCellWith(`"`):
+		return errors.New("a cell is enclosed in quotes that it does not need: " + quotingRemedy)
 	}
 	return nil
 }
 
-func (q *quotingCheck) addQuotedRecord(r record) error {
-	q.quotedLine = cmp.Or(q.quotedLine, r.line)
-	for column, cell := range r.cells {
-		q.addCell(r, cell, column)
-	}
-	hasSeparator := func(cell string) bool { return strings.ContainsRune(cell, q.header.separator) }
-	switch {
-	case q.mayBePlain && q.mergedLine > 0 && q.quotedLine != q.header.line && !q.hasEscapes:
-		return errors.New("a quoted cell has several lines that look like rows: " + quotingRemedy)
-	case (r.hasSpaceBefore || r.hasSpaceAfter) && !q.header.isPadded:
-		return errors.New("a cell has spaces outside its quotes: " + quotingRemedy)
-	case q.mayBePlain && r.line != q.header.line && q.header.isShort(r) && slices.ContainsFunc(r.cells, hasSeparator):
-		return errors.New("the row has too few cells, and a separator between quotes: " + quotingRemedy)
+// maskEscapedQuotes checks the escapes in a line, and replaces each \" with \q, so that only enclosing quotes remain.
+// Row names reveal a file from R, which does not escape backslashes, so \\ would lose one.
+func maskEscapedQuotes(line []byte, hasRowNames bool) error {
+	for i := 0; i < len(line); i++ {
+		if line[i] != '\\' {
+			continue
+		}
+		switch escape := string(line[i:min(i+2, len(line))]); {
+		case escape == `\"`:
+			line[i+1] = 'q'
+		case escape != `\\` || hasRowNames:
+			return fmt.Errorf(`the backslash in %#.10q is ambiguous, because --quoting backslash knows only \" and, without --row-names, \\: `+
+				`write the file as standard CSV, as with qmethod = "double" in R, and use --quoting csv`, line[i:])
+		}
+		i++
 	}
 	return nil
 }
 
-func (q *quotingCheck) addCell(r record, cell string, column int) {
-	if q.resemblesRows(cell, column) {
-		q.mergedLine = cmp.Or(q.mergedLine, r.line)
-	} else if r.hasEscapedQuote && strings.Contains(cell, `"`) {
-		q.hasEscapes = true
-	}
-}
+var unescaper = strings.NewReplacer(`\q`, `"`, `\\`, `\`)
 
-// resemblesRows reports whether a cell has several lines, which would be rows if quotes were ordinary text. Tabs and the like
-// are rare in text, so one suffices. Commas and semicolons must make every line a complete row.
-func (q *quotingCheck) resemblesRows(cell string, column int) bool {
-	separator, before := string(q.header.separator), column
-	if q.mayBePlain && separator != " " && strings.Contains(cell, "\n") && strings.Contains(cell, separator) {
-		return true
-	}
-	for lines := 1; ; lines++ {
-		line, rest, found := strings.Cut(cell, "\n")
-		if !found {
-			return lines > 1 && strings.Count(line, separator) == column
+// unescapeCells decodes the cells of a record whose lines have passed [maskEscapedQuotes].
+func unescapeCells(r record) error {
+	for i, cell := range r.cells {
+		if r.isQuoted && strings.Contains(cell, `"`) {
+			return errors.New(`a quote is written as "", and not as \": use --quoting csv`)
 		}
-		if before+strings.Count(line, separator) != len(q.header.names)-1 {
-			return false
-		}
-		cell, before = rest, 0
-	}
-}
-
-func (q *quotingCheck) listNotes() []string {
-	switch {
-	case q.quotedLine == q.header.line: // a program that quotes the header also quotes cells
-	case q.mergedLine > 0:
-		return []string{fmt.Sprintf("line %d begins a quoted cell whose lines look like rows, but did not become keys: %s",
-			q.mergedLine, quotingRemedy)}
-	case q.mayBePlain && q.quotedLine > 0 && !q.hasEscapes:
-		return []string{fmt.Sprintf("the quotes around cells were removed, first on line %d: %s", q.quotedLine, quotingRemedy)}
+		r.cells[i] = unescaper.Replace(cell)
 	}
 	return nil
 }

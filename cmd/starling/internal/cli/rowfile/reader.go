@@ -127,6 +127,10 @@ func (r *Reader) checkRow(row Row, keyParts []string) error {
 		if part == "" {
 			return fmt.Errorf("the key field %q is empty: fill it in, or remove the row", r.options.KeyFields[i])
 		}
+		if i < len(keyParts)-1 && strings.Contains(part, ":") { // otherwise (a:b, c) and (a, b:c) would get the same key
+			return fmt.Errorf("the key field %q is %.100q, but only the last one may contain a colon, because colons join them: "+
+				"make it the last --key-field, or add a field with the whole key to the file", r.options.KeyFields[i], part)
+		}
 	}
 	if len(row.Value) > maxRowBytes {
 		return errRowTooLarge

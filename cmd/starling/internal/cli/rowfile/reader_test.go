@@ -88,6 +88,18 @@ func TestKeysAndValues(t *testing.T) {
 	}
 }
 
+func TestJoinedKeysCannotCollide(t *testing.T) {
+	o := Options{KeyFields: []string{"a", "b"}, ValueField: "a", AllowDuplicates: true}
+	if got, _, err := readAll("a,b\neu,de:7", o); got != "eu:de:7=eu\n" {
+		t.Errorf("%q, %v", got, err)
+	}
+	for _, file := range []string{"a,b\neu:de,7", "\n" + `{"a":"eu:de","b":7}`} {
+		if _, _, err := readAll(file, o); err == nil || !strings.HasPrefix(err.Error(), `line 2: the key field "a" is "eu:de"`) {
+			t.Errorf("%q: %v", file, err)
+		}
+	}
+}
+
 func TestAssumptionsAreReported(t *testing.T) {
 	for file, want := range map[string]string{
 		"Title\nid,v\n1,2": "on line 2", "id, v\n1, 2": "spaces", "id,v\n1,2\nTotal,2": "line 3",
@@ -111,7 +123,9 @@ func TestErrorsNameLineAndCause(t *testing.T) {
 		{"Title\n\nid,v\n1,\"a\nb\"\n2", "line 6: the header on line 3 has 2 columns, but this row has 1"},
 		{"id,v\n1,2,5", "line 2: the header on line 1 has 2 columns, but this row has 3"},
 		{"id,\n0,1", "line 2: column 2 has data but no name"},
-		{"id,v\n1,\"a\n2,b\n", "line 2: column 2 has a missing or misplaced quote"},
+		{"id,v\n1,\"a\n2,b\n", "line 2: the row has a missing or misplaced quote"},
+		{"id,v\n1, \"a\"\n", "line 2: the row has a missing or misplaced quote"},
+		{byteOrderMark + "id,v\n1,Zo\xeb", "line 2: the text is not UTF-8"},
 		{"id,v\n1,\"" + strings.Repeat("a", 2*maxRowBytes+headBytes), "line 2: the row is larger than 16 MiB"},
 		{"id,v\n1,Zo\xeb", "line 2: the text is not UTF-8"},
 		{"id,v\n,a", `line 2: the key field "id" is empty`},

@@ -3,172 +3,158 @@ package rowfile
 import (
 	"bufio"
 	"bytes"
+	"cmp"
+	"encoding/csv"
 	"errors"
 	"fmt"
 	"io"
-	"slices"
+	"regexp"
 	"strings"
 	"unicode"
 )
 
-// maxRecordBytes limits the text of a record, in which quotes are doubled.
-const maxRecordBytes = 2 * maxRowBytes
+const (
+	// maxRecordBytes limits the text of a record, in which quotes are doubled.
+	maxRecordBytes = 2 * maxRowBytes
+	// maxCells limits the memory for a record of many short cells. No header can have that many.
+	maxCells = headBytes
+)
+
+var (
+	errBadQuote = errors.New(`the row has a missing or misplaced quote: use --quoting none if quotes are ordinary text, or ` +
+		`--quoting backslash if they are written as \"; otherwise enclose the whole cell in quotes, without spaces around them, ` +
+		`and write "" for each quote in it`)
+	errTooManyCells = fmt.Errorf("the row has more than %d cells: correct or remove it", maxCells)
+
+	firstLineEndsWithCR = regexp.MustCompile(`^[^\r\n]*\r+[^\r\n]`)
+)
 
 // A record is a line of a CSV file, or several if a quoted cell has line breaks.
 type record struct {
-	line         int      // the first line
-	cells        []string // at most the scanner's maxCells
-	count        int      // the number of cells, including those beyond maxCells
-	hasExtraText bool     // a cell beyond maxCells is not blank
-	isTerminated bool     // the record ends with a line break
-
-	hasQuotedCell   bool
-	endsWithQuote   bool
-	hasEscapedQuote bool // inside a quoted cell
-	hasLiteralQuote bool // inside a cell that is not quoted
-	hasSpaceBefore  bool // spaces before an opening quote were skipped
-	hasSpaceAfter   bool // spaces after a closing quote were skipped
+	line         int    // the first line
+	text         string // without the last line break
+	cells        []string
+	isQuoted     bool // at least one cell is enclosed in quotes
+	isTerminated bool // the record ends with a line break
 }
 
-// scanner splits text into records. Unlike encoding/csv, it keeps CRLF in quoted cells, limits the memory for a
-// record, and reports how the record uses quotes.
+// scanLines returns the lines of in with their line breaks. A carriage return ends a line only if it ends the first line
+// of head, as in files from classic Mac OS.
+func scanLines(in io.Reader, head []byte) *bufio.Scanner {
+	breaks := "\n"
+	if firstLineEndsWithCR.Match(head) {
+		breaks = "\r\n"
+	}
+	lines := bufio.NewScanner(in)
+	lines.Buffer(nil, maxRecordBytes)
+	lines.Split(func(data []byte, atEOF bool) (int, []byte, error) {
+		if n := bytes.IndexAny(data, breaks) + 1; n > 0 {
+			return n, data[:n], nil
+		}
+		if atEOF && len(data) > 0 {
+			return len(data), data, nil
+		}
+		return 0, nil, nil
+	})
+	return lines
+}
+
+// scanner reads records. It collects the lines of each one before it calls encoding/csv, which by itself would neither
+// limit the size of a record nor keep the CRLF in a quoted cell.
 type scanner struct {
-	in        *bufio.Reader
+	in        *bufio.Scanner // from [scanLines]
 	separator rune
-	quoting   Quoting
-	maxCells  int
+	isPadded  bool // spaces may precede an opening quote
+	options   Options
 	lines     int // the number of lines before the next one
 
-	record record
-	text   []byte // the lines of the record so far
-	pos    int    // the next byte of text
-	end    int    // the length of text without its last line break
+	text   []byte       // the lines of the latest record
+	buffer bufio.Reader // saves encoding/csv from allocating one for each record
 }
 
-// readRecord returns the next record, whose cells are valid until the next call. Its line is set even after an error.
-func (s *scanner) readRecord() (record, error) {
-	s.record, s.text, s.pos = record{line: s.lines + 1, cells: s.record.cells[:0]}, s.text[:0], 0
-	err := s.appendLine()
-	for ; err == nil && s.pos <= s.end; s.pos += len(string(s.separator)) {
-		var cell string
-		s.record.count++
-		if cell, err = s.readCell(); s.record.count <= s.maxCells {
-			s.record.cells = append(s.record.cells, cell)
-		} else if hasText(cell) {
-			s.record.hasExtraText = true
+// readRecord returns the next record. Its line is set even after an error.
+func (s *scanner) readRecord() (r record, err error) {
+	r.line, s.text = s.lines+1, s.text[:0]
+	quotes, err := s.appendLine()
+	r.isQuoted = s.hasOpeningQuote()
+	for err == nil && r.isQuoted && quotes%2 == 1 {
+		var more int
+		if more, err = s.appendLine(); errors.Is(err, io.EOF) {
+			err = errBadQuote
+		}
+		quotes += more
+	}
+	if err != nil {
+		return r, err
+	}
+	r.text = strings.TrimSuffix(strings.TrimSuffix(string(s.text), "\n"), "\r")
+	r.isTerminated = len(r.text) < len(s.text)
+	if r.cells, err = s.splitCells(r); err == nil && s.options.Quoting == QuotingBackslash {
+		err = unescapeCells(r)
+	}
+	return r, err
+}
+
+// appendLine adds the next line to s.text, and returns the number of its quotes, or [io.EOF] if there is no line.
+func (s *scanner) appendLine() (quotes int, err error) {
+	found := s.in.Scan()
+	line := s.in.Bytes()
+	switch err = s.in.Err(); {
+	case errors.Is(err, bufio.ErrTooLong), len(s.text)+len(line) > maxRecordBytes:
+		return 0, errRowTooLarge
+	case err != nil, !found:
+		return 0, cmp.Or(err, io.EOF)
+	case s.options.Quoting == QuotingBackslash:
+		err = maskEscapedQuotes(line, s.options.HasRowNames)
+	}
+	s.text, s.lines = append(s.text, line...), s.lines+1
+	return bytes.Count(line, []byte(`"`)), err
+}
+
+// allowsPadding reports whether the file may have spaces around its cells. Nobody pads tabs or spaces.
+func (s *scanner) allowsPadding() bool { return !unicode.IsSpace(s.separator) }
+
+// hasOpeningQuote reports whether a cell of s.text begins with a quote. If none does, its quotes are text, as in 27".
+func (s *scanner) hasOpeningQuote() bool {
+	if s.options.Quoting == QuotingNone {
+		return false
+	}
+	for cell := range bytes.SplitSeq(s.text, []byte(string(s.separator))) {
+		if s.allowsPadding() {
+			cell = bytes.TrimSpace(cell)
+		}
+		if bytes.HasPrefix(cell, []byte(`"`)) {
+			return true
 		}
 	}
-	s.record.endsWithQuote = err == nil && bytes.HasSuffix(s.text[:s.end], []byte(`"`))
-	return s.record, err
+	return false
 }
 
-// appendLine adds the next line to s.text, or returns [io.EOF] if there is none.
-func (s *scanner) appendLine() error {
-	for start := len(s.text); ; {
-		part, err := s.in.ReadSlice('\n')
-		if size := len(s.text) + len(part); size > maxRecordBytes {
-			return errRowTooLarge
-		} else if size > cap(s.text) { // doubling leaves less garbage than the small steps of append
-			s.text = slices.Grow(s.text, min(size, maxRecordBytes-len(s.text)))
-		}
-		s.text = append(s.text, part...)
-		switch {
-		case err == nil, errors.Is(err, io.EOF) && len(s.text) > start:
-			s.lines++
-			s.record.isTerminated = err == nil
-			s.end = len(bytes.TrimSuffix(bytes.TrimSuffix(s.text, []byte("\n")), []byte("\r")))
-			return nil
-		case !errors.Is(err, bufio.ErrBufferFull):
-			return err
-		}
+func (s *scanner) splitCells(r record) ([]string, error) {
+	if len(r.text) >= maxCells && r.countSeparators(s.separator) >= maxCells {
+		return nil, errTooManyCells
 	}
+	if !r.isQuoted {
+		return strings.Split(r.text, string(s.separator)), nil
+	}
+	s.buffer.Reset(strings.NewReader(strings.ReplaceAll(r.text, "\r\n", "\r\r\n"))) // encoding/csv removes one CR before each LF
+	reader := csv.NewReader(&s.buffer)
+	reader.Comma, reader.TrimLeadingSpace = s.separator, s.isPadded && s.allowsPadding()
+	cells, err := reader.Read()
+	if err != nil {
+		return nil, errBadQuote
+	}
+	return cells, nil
 }
 
-// readToSeparator advances to the next separator, or to the end of the line.
-func (s *scanner) readToSeparator() []byte {
-	text := s.text[s.pos:s.end]
-	if i := bytes.IndexRune(text, s.separator); i >= 0 {
-		text = text[:i]
-	}
-	s.pos += len(text)
-	return text
-}
-
-// trimPadding removes leading spaces, unless the file is separated by tabs or spaces, which nobody pads.
-func (s *scanner) trimPadding(text []byte) []byte {
-	if unicode.IsSpace(s.separator) {
-		return text
-	}
-	return bytes.TrimLeftFunc(text, unicode.IsSpace)
-}
-
-func (s *scanner) readCell() (string, error) {
-	plain := s.readToSeparator()
-	if s.quoting == QuotingNone || bytes.IndexByte(plain, '"') < 0 {
-		return string(plain), nil
-	}
-	if trimmed := s.trimPadding(plain); trimmed[0] == '"' {
-		plainEnd := s.pos
-		s.pos -= len(trimmed) - 1
-		inner, err := s.readToClosingQuote()
-		if err != nil {
-			return "", err
+// countSeparators counts the separators outside quoted cells.
+func (r record) countSeparators(separator rune) (n int) {
+	isInside := false
+	for part := range strings.SplitSeq(r.text, `"`) {
+		if !isInside {
+			n += strings.Count(part, string(separator))
 		}
-		if rest := s.readToSeparator(); len(s.trimPadding(rest)) == 0 {
-			s.record.hasSpaceBefore = s.record.hasSpaceBefore || len(trimmed) < len(plain)
-			s.record.hasSpaceAfter = s.record.hasSpaceAfter || len(rest) > 0
-			return s.unescapeCell(inner), nil
-		}
-		// A plain cell may begin with a quotation, as in: "Heroes" on vinyl.
-		if s.pos != plainEnd || !s.mayBePlain() || bytes.Contains(plain, []byte(`\"`)) {
-			return "", s.explainBadQuote()
-		}
+		isInside = r.isQuoted && !isInside
 	}
-	s.record.hasLiteralQuote = true
-	return string(plain), nil
-}
-
-// readToClosingQuote returns the text before the closing quote, and advances past that quote.
-func (s *scanner) readToClosingQuote() ([]byte, error) {
-	for start := s.pos; ; {
-		i := bytes.IndexByte(s.text[s.pos:], '"')
-		if i < 0 {
-			s.pos = len(s.text)
-			if err := s.appendLine(); errors.Is(err, io.EOF) {
-				return nil, s.explainBadQuote()
-			} else if err != nil {
-				return nil, err
-			}
-			continue
-		}
-		switch s.pos += i + 1; {
-		case s.quoting == QuotingBackslash && s.text[s.pos-2] == '\\':
-		case s.quoting != QuotingBackslash && bytes.HasPrefix(s.text[s.pos:], []byte(`"`)):
-			s.pos++
-		default:
-			return s.text[start : s.pos-1], nil
-		}
-	}
-}
-
-func (s *scanner) unescapeCell(inner []byte) string {
-	escape := `""`
-	if s.quoting == QuotingBackslash {
-		escape = `\"`
-	}
-	cell := strings.ReplaceAll(string(inner), escape, `"`)
-	s.record.hasQuotedCell = true
-	s.record.hasEscapedQuote = s.record.hasEscapedQuote || len(cell) < len(inner)
-	return cell
-}
-
-// mayBePlain reports whether the file may come from a program that never quotes. Such programs avoid commas and
-// semicolons as separators, because these are common in text.
-func (s *scanner) mayBePlain() bool {
-	return s.quoting == QuotingDetect && s.separator != ',' && s.separator != ';'
-}
-
-func (s *scanner) explainBadQuote() error {
-	return fmt.Errorf(`column %d has a missing or misplaced quote: use --quoting none if quotes are ordinary text, or --quoting backslash `+
-		`if they are written as \"; otherwise enclose the whole cell in quotes, and write "" for each quote in it`, s.record.count)
+	return n
 }

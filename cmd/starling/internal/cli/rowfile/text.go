@@ -3,7 +3,6 @@ package rowfile
 import (
 	"bufio"
 	"bytes"
-	"cmp"
 	"compress/gzip"
 	"errors"
 	"fmt"
@@ -12,6 +11,7 @@ import (
 
 	"golang.org/x/text/encoding/charmap"
 	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 )
 
 const (
@@ -33,8 +33,7 @@ var otherFormats = []struct{ signature, description string }{
 	{"BZh91AY", "compressed with bzip2: pipe the output of bzcat into starling import -"},
 }
 
-// OpenText returns the text in a file. It decompresses gzip, converts UTF-16 or Windows-1252 to UTF-8 and the line
-// endings of classic Mac OS to line feeds, and removes a byte order mark.
+// OpenText returns the text in a file as UTF-8. It decompresses gzip. A byte order mark overrides the given encoding.
 func OpenText(file io.Reader, isWindows1252 bool) (*bufio.Reader, error) {
 	in, head, err := peekHead(file)
 	if err == nil && bytes.HasPrefix(head, []byte("\x1f\x8b")) {
@@ -44,38 +43,33 @@ func OpenText(file io.Reader, isWindows1252 bool) (*bufio.Reader, error) {
 		}
 		in, head, err = peekHead(gzipReader{unzipped})
 	}
-	if err == nil {
-		in, head, err = convertToUTF8(in, head, isWindows1252)
-	}
 	if err != nil {
 		return nil, err
 	}
-	usesCR := bytes.Contains(head, []byte("\r")) && !bytes.Contains(head, []byte("\n"))
-	if bytes.HasPrefix(head, []byte(byteOrderMark)) {
-		_, _ = in.Discard(len(byteOrderMark)) // cannot fail, because these bytes are buffered
+	for _, f := range otherFormats {
+		if bytes.HasPrefix(head, []byte(f.signature)) {
+			return nil, errors.New("the input is " + f.description)
+		}
 	}
-	if usesCR {
-		in, _, err = peekHead(crReader{in})
+	decoder := transform.Transformer(transform.Nop) // the UTF-8 decoder would replace invalid bytes, which must be errors
+	if isWindows1252 {
+		if isMultibyteUTF8(head) {
+			return nil, errors.New("the input is UTF-8, and not Windows-1252: remove --encoding")
+		}
+		decoder = charmap.Windows1252.NewDecoder()
+	}
+	in, head, err = peekHead(transform.NewReader(in, unicode.BOMOverride(decoder)))
+	if line, _, _ := bytes.Cut(head, []byte("\n")); bytes.IndexByte(line, 0) >= 0 {
+		return nil, errors.New("line 1: the input is not UTF-8 text: unpack it if it is an archive, or save it as UTF-8")
 	}
 	return in, err
 }
 
-// convertToUTF8 decodes in, which begins with head, and returns the result like peekHead.
-func convertToUTF8(in *bufio.Reader, head []byte, isWindows1252 bool) (_ *bufio.Reader, _ []byte, err error) {
-	isUTF16 := bytes.HasPrefix(head, []byte("\xff\xfe")) || bytes.HasPrefix(head, []byte("\xfe\xff"))
-	if isUTF16 {
-		in, head, err = peekHead(unicode.UTF16(unicode.LittleEndian, unicode.ExpectBOM).NewDecoder().Reader(in))
-	}
-	if err = cmp.Or(err, checkIsText(head)); err != nil || !isWindows1252 {
-		return in, head, err
-	}
+func isMultibyteUTF8(head []byte) bool {
 	if len(head) == headBytes { // the last character may be incomplete
 		head = bytes.TrimRight(head, string(utf8.RuneError))
 	}
-	if isUTF16 || (utf8.Valid(head) && utf8.RuneCount(head) < len(head)) {
-		return nil, nil, errors.New("the input is UTF-8 or UTF-16, and not Windows-1252: remove --encoding")
-	}
-	return peekHead(charmap.Windows1252.NewDecoder().Reader(in))
+	return utf8.Valid(head) && utf8.RuneCount(head) < len(head)
 }
 
 // peekHead buffers r, and returns the beginning of its data without consuming it.
@@ -86,18 +80,6 @@ func peekHead(r io.Reader) (in *bufio.Reader, head []byte, err error) {
 		return bufio.NewReaderSize(bytes.NewReader(head), headBytes), head, nil
 	}
 	return in, head, err
-}
-
-func checkIsText(head []byte) error {
-	for _, f := range otherFormats {
-		if bytes.HasPrefix(head, []byte(f.signature)) {
-			return errors.New("the input is " + f.description)
-		}
-	}
-	if line, _, _ := bytes.Cut(head, []byte("\n")); bytes.IndexByte(line, 0) >= 0 {
-		return errors.New("line 1: the input is not UTF-8 text: unpack it if it is an archive, or save it as UTF-8")
-	}
-	return nil
 }
 
 // gzipReader adds the cause and the remedy to the errors of decompression.
@@ -113,17 +95,4 @@ func (r gzipReader) Read(p []byte) (int, error) {
 
 func explainGzipError(err error) error {
 	return fmt.Errorf("the gzip data is truncated or damaged (%w): copy or compress the file again", err)
-}
-
-// crReader replaces each carriage return with a line feed.
-type crReader struct{ in io.Reader }
-
-func (r crReader) Read(p []byte) (int, error) {
-	n, err := r.in.Read(p)
-	for i, c := range p[:n] {
-		if c == '\r' {
-			p[i] = '\n'
-		}
-	}
-	return n, err
 }
