@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
@@ -27,7 +29,9 @@ func clearCredentials(t *testing.T) (home string) {
 	}
 	home = t.TempDir()
 	t.Setenv("HOME", home)
-	t.Setenv(varNoMetadata, "true")
+	t.Setenv("AWS_CONFIG_FILE", filepath.Join(home, ".aws", "config")) // the SDK reads HOME only when the process starts
+	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", filepath.Join(home, ".aws", "credentials"))
+	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
 	if err := os.Mkdir(filepath.Join(home, ".aws"), 0o700); err != nil {
 		t.Fatal(err)
 	}
@@ -43,13 +47,22 @@ func writeFile(t *testing.T, path, text string, mode os.FileMode) {
 
 // Credentials are found where the AWS tools look for them, and errors name the faulty source.
 func TestCredentials(t *testing.T) {
-	const answer = `{"Version": 1, "AccessKeyId": "ann", "SecretAccessKey": "milk", "Token": "t"}`
+	const (
+		varContainer = "AWS_CONTAINER_CREDENTIALS_FULL_URI"
+		answer       = `{"Version": 1, "AccessKeyId": "ann", "SecretAccessKey": "milk", "Token": "t"}`
+		assumed      = `<AssumeRoleResponse><AssumeRoleResult><Credentials><AccessKeyId>eve</AccessKeyId>` +
+			`<SecretAccessKey>tea</SecretAccessKey><SessionToken>t</SessionToken><Expiration>2100-01-01T00:00:00Z</Expiration>` +
+			`</Credentials></AssumeRoleResult></AssumeRoleResponse>`
+	)
 	container := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path != "/role" {
-			w.WriteHeader(http.StatusTeapot)
-			return
+		switch {
+		case r.FormValue("RoleArn") == "arn:shop":
+			_, _ = io.WriteString(w, assumed)
+		case r.URL.Path == "/role":
+			_, _ = io.WriteString(w, answer)
+		default:
+			http.Error(w, "no role here", http.StatusTeapot)
 		}
-		_, _ = io.WriteString(w, answer)
 	}))
 	defer container.Close()
 	for _, c := range []struct {
@@ -58,32 +71,31 @@ func TestCredentials(t *testing.T) {
 		key, fails     string
 	}{
 		{name: "none"},
-		{name: "variables", variables: map[string]string{varKey: "ann", varSecret: "milk", varProfile: "typo"}, key: "ann"},
+		{name: "variables", variables: map[string]string{varKey: "ann", varSecret: "milk"}, key: "ann"},
 		{name: "key without secret", variables: map[string]string{varKey: "ann"}, fails: "set both"},
 		{
 			name: "profile", profiles: "[shop]\naws_access_key_id = ann\naws_secret_access_key = milk\n",
 			variables: map[string]string{varProfile: "shop"}, key: "ann",
 		},
-		{name: "no such profile", variables: map[string]string{varProfile: "typo"}, fails: "names the profile typo"},
-		{
-			name: "MinIO key and missing profile", key: "bob",
-			variables: map[string]string{varProfile: "typo", "MINIO_ACCESS_KEY": "bob", "MINIO_SECRET_KEY": "eggs"},
-		},
+		{name: "no such profile", variables: map[string]string{varProfile: "typo"}, fails: "typo"},
+		{name: "MinIO key", variables: map[string]string{"MINIO_ACCESS_KEY": "bob", "MINIO_SECRET_KEY": "eggs"}, key: "bob"},
 		{name: "program", profiles: "[default]\ncredential_process = HOME/program\n", key: "ann"},
-		{name: "no such program", profiles: "[default]\ncredential_process = /no/such/program\n", fails: "/no/such/program"},
-		{name: "container role", variables: map[string]string{roleVars[1]: container.URL + "/role"}, key: "ann"},
+		{name: "no such program", profiles: "[default]\ncredential_process = /no/such/program\n", fails: "credential_process"},
+		{name: "program with bad output", profiles: "[default]\ncredential_process = echo milk\n", fails: "no valid credentials"},
+		{name: "container role", variables: map[string]string{varContainer: container.URL + "/role"}, key: "ann"},
 		{
-			name: "profile with a role", profiles: "[shop]\nrole_arn = arn:shop\nsource_profile = base\n", fails: "role_arn",
-			variables: map[string]string{varProfile: "shop", roleVars[1]: container.URL + "/role"},
+			name: "profile with a role", key: "eve",
+			profiles:  "[shop]\nrole_arn = arn:shop\nsource_profile = base\n[base]\naws_access_key_id = ann\naws_secret_access_key = milk\n",
+			variables: map[string]string{varProfile: "shop", varContainer: container.URL + "/role", "AWS_ENDPOINT_URL_STS": container.URL},
 		},
 		{
 			name: "profile with only a region", profiles: "[default]\nregion = eu-west-1\n", key: "ann",
-			variables: map[string]string{roleVars[1]: container.URL + "/role"},
+			variables: map[string]string{varContainer: container.URL + "/role"},
 		},
-		{name: "container role fails", variables: map[string]string{roleVars[1]: container.URL + "/none"}, fails: "418"},
+		{name: "container role fails", variables: map[string]string{varContainer: container.URL + "/none"}, fails: "no role here"},
 		{
 			name: "no fallback from a profile to a role", fails: "typo",
-			variables: map[string]string{varProfile: "typo", roleVars[1]: container.URL + "/role"},
+			variables: map[string]string{varProfile: "typo", varContainer: container.URL + "/role"},
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -93,15 +105,33 @@ func TestCredentials(t *testing.T) {
 			for name, value := range c.variables {
 				t.Setenv(name, value)
 			}
-			got, err := credentials.New(newCredentialChain(os.Getenv)).GetWithContext(nil)
+			got, err := credentials.New(&credentialProvider{}).GetWithContext(nil)
 			if got.AccessKeyID != c.key || (err != nil) != (c.fails != "") || err != nil && !strings.Contains(err.Error(), c.fails) {
 				t.Errorf("%+v, %v", got, err)
+			}
+			if err != nil && strings.Contains(err.Error(), "milk") {
+				t.Errorf("the error shows the secret: %v", err)
 			}
 			if c.key == "" && c.fails == "" && !got.SignerType.IsAnonymous() {
 				t.Errorf("%+v", got)
 			}
 		})
 	}
+}
+
+// A node that runs for a long time reads its credentials file again.
+func TestRotatedKeyIsNoticed(t *testing.T) {
+	path := filepath.Join(clearCredentials(t), ".aws", "credentials")
+	synctest.Test(t, func(t *testing.T) {
+		keys := credentials.New(&credentialProvider{})
+		for _, key := range []string{"old", "new"} {
+			writeFile(t, path, "[default]\naws_secret_access_key = milk\naws_access_key_id = "+key, 0o600)
+			if got, err := keys.GetWithContext(nil); got.AccessKeyID != key {
+				t.Errorf("%+v, %v, want %s", got, err, key)
+			}
+			time.Sleep(defaultCredentialTTL)
+		}
+	})
 }
 
 // A store with a certificate from a private CA is trusted once AWS_CA_BUNDLE names that CA.

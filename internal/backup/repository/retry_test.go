@@ -69,7 +69,10 @@ func newFakeStore(t *testing.T, responders ...responder) (backend Backend, waite
 		}()
 		return client, nil
 	}
-	variables := map[string]string{varEndpoint: "http://127.0.0.1:1", varRegion: "us-east-1", varNoMetadata: "true"}
+	clearCredentials(t)
+	t.Setenv("AWS_ACCESS_KEY_ID", "ann")
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "milk")
+	variables := map[string]string{varEndpoint: "http://127.0.0.1:1", varRegion: "us-east-1"}
 	backend, err := Open("s3://backups/shop", Options{
 		Getenv: func(name string) string { return variables[name] }, dial: dial,
 		OnWait: func(what string) {
@@ -90,8 +93,6 @@ func newFakeStore(t *testing.T, responders ...responder) (backend Backend, waite
 
 // A request survives minutes of transient failures, and reports the cause if they do not end.
 func TestRetries(t *testing.T) {
-	t.Setenv("AWS_ACCESS_KEY_ID", "ann")
-	t.Setenv("AWS_SECRET_ACCESS_KEY", "milk")
 	well, busy := respondWith(okHeader+content), respondError(http.StatusServiceUnavailable, "SlowDown")
 	minutes := slices.Repeat([]responder{busy}, 10)
 	for _, c := range []struct {

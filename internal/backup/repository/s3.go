@@ -44,8 +44,8 @@ var addressingStyles = map[string]minio.BucketLookupType{"path": minio.BucketLoo
 
 const publicEndpoint = "https://s3.amazonaws.com"
 
-// openBucket returns the backend for s3://bucket/prefix. Like the AWS tools, it takes the endpoint, region
-// and credentials from the environment, then from files, then from the machine's IAM role.
+// openBucket returns the backend for s3://bucket/prefix. Like the AWS tools, it takes the endpoint and region
+// from the environment. See [credentialProvider] for the credentials.
 func openBucket(location string, o Options) (*Bucket, error) {
 	name, prefix, _ := strings.Cut(strings.TrimPrefix(location, "s3://"), "/")
 	if name == "" {
@@ -76,7 +76,7 @@ func openBucket(location string, o Options) (*Bucket, error) {
 	if prefix = strings.Trim(prefix, "/"); prefix != "" {
 		prefix += "/"
 	}
-	b := &Bucket{keys: credentials.New(newCredentialChain(o.Getenv)), name: name, prefix: prefix, onWait: o.OnWait}
+	b := &Bucket{keys: credentials.New(&credentialProvider{}), name: name, prefix: prefix, onWait: o.OnWait}
 	client, err := minio.NewCore(u.Host, &minio.Options{
 		Creds: b.keys, Secure: secure, Region: first(varRegion, varOldRegion), BucketLookup: addressingStyles[o.Addressing],
 		Transport:  versionDetector{transport, &b.isVersioned},
