@@ -1,18 +1,21 @@
 package bench
 
 import (
-	"bufio"
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
-	"strconv"
+	"slices"
 	"strings"
 	"time"
+
+	"github.com/prometheus/common/expfmt"
+	"github.com/prometheus/common/model"
 )
 
-// Metrics maps Prometheus series to their values. A key is the name and labels exactly as they appear in the
-// text format.
+// Metrics maps Prometheus series to their values. A key is a name and its sorted labels, as in
+// calls_total{from="a", to="b"}.
 type Metrics map[string]float64
 
 // Sum adds up all series with the given name, regardless of their labels.
@@ -60,7 +63,7 @@ func ScrapeLive(ctx context.Context, admin string) (Metrics, error) {
 }
 
 func scrapeInto(ctx context.Context, url string, into Metrics) error {
-	return fetchURL(ctx, url, func(body io.Reader) error { return parseMetrics(body, into) })
+	return fetchURL(ctx, url, func(body io.Reader) error { return into.AddText(body) })
 }
 
 func fetchURL(ctx context.Context, url string, read func(body io.Reader) error) error {
@@ -81,29 +84,16 @@ func fetchURL(ctx context.Context, url string, read func(body io.Reader) error) 
 	return read(io.LimitReader(resp.Body, maxScrape))
 }
 
-// parseMetrics parses the Prometheus text format and adds the samples to the given map. It ignores
-// timestamps.
-func parseMetrics(text io.Reader, into Metrics) error {
-	lines := bufio.NewScanner(text)
-	for lines.Scan() {
-		line := strings.TrimSpace(lines.Text())
-		if line == "" || line[0] == '#' {
-			continue
-		}
-		end := strings.LastIndexByte(line, '}') + 1 // labels may contain spaces
-		gap := strings.IndexByte(line[end:], ' ')
-		if gap < 0 {
-			return fmt.Errorf("metrics: no value in %q", line)
-		}
-		fields := strings.Fields(line[end+gap:])
-		if len(fields) == 0 {
-			return fmt.Errorf("metrics: no value in %q", line)
-		}
-		v, err := strconv.ParseFloat(fields[0], 64)
-		if err != nil {
-			return fmt.Errorf("metrics: %q: %w", line, err)
-		}
-		into[line[:end+gap]] += v
+// AddText adds the samples of a page in the Prometheus text format.
+func (m Metrics) AddText(text io.Reader) error {
+	parser := expfmt.NewTextParser(model.UTF8Validation)
+	families, err := parser.TextToMetricFamilies(text)
+	if err != nil {
+		return err
 	}
-	return lines.Err()
+	samples, err := expfmt.ExtractSamples(&expfmt.DecodeOptions{}, slices.Collect(maps.Values(families))...)
+	for _, sample := range samples {
+		m[sample.Metric.String()] += float64(sample.Value)
+	}
+	return err
 }

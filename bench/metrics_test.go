@@ -4,7 +4,6 @@ import (
 	"maps"
 	"net/http"
 	"net/http/httptest"
-	"strings"
 	"testing"
 )
 
@@ -37,13 +36,5 @@ func TestScrape(t *testing.T) {
 	}
 	if _, err := Scrape(t.Context(), server.URL+"/elsewhere"); err == nil {
 		t.Error("Scrape accepted a 404 response")
-	}
-}
-
-func TestParseMetricsErrors(t *testing.T) {
-	for _, text := range []string{"name", "name ", `name{a="b"}`, "name one", "name{a=\"b\"} "} {
-		if err := parseMetrics(strings.NewReader(text), Metrics{}); err == nil {
-			t.Errorf("%q was parsed without an error", text)
-		}
 	}
 }

@@ -1,14 +1,13 @@
 package bench
 
 import (
-	"bytes"
 	"fmt"
-	"io/fs"
 	"os"
-	"path"
 	"slices"
-	"strconv"
+	"strings"
 	"time"
+
+	"github.com/prometheus/procfs"
 )
 
 const (
@@ -23,7 +22,7 @@ const (
 // that begins with NOISY, or "" if the machine was quiet or has no /proc.
 func WatchNoise(pids ...int) (stop func() (warning string)) {
 	own := append([]int{os.Getpid()}, pids...)
-	return watchNoise(func() time.Duration { return sumOtherCPU(os.DirFS("/proc"), own) })
+	return watchNoise(func() time.Duration { return sumOtherCPU(listProcesses(), own) })
 }
 
 // watchNoise implements [WatchNoise], given a function that returns the other processes' CPU time so far.
@@ -75,28 +74,31 @@ func (n *noise) formatWarning() string {
 
 // FindLocalNodes returns the processes that may be nodes of a cluster that the benchmark did not start. These
 // are the processes that are named starling, or like this process.
-func FindLocalNodes() []int { return findLocalNodes(os.DirFS("/proc")) }
+func FindLocalNodes() []int {
+	self, _ := readProcess(os.Getpid(), procfs.Proc.Stat) // without /proc, no process is listed either
+	return findLocalNodes(listProcesses(), self.Comm)
+}
 
-func findLocalNodes(proc fs.FS) (pids []int) {
-	self, _ := fs.ReadFile(proc, "self/comm") // without /proc, no process is listed below either
-	readProcessFiles(proc, "comm", func(pid int, name []byte) {
-		if bytes.Equal(name, self) || bytes.HasPrefix(name, []byte(Starling)) {
-			pids = append(pids, pid)
+func findLocalNodes(all []procfs.ProcStat, ownName string) (pids []int) {
+	for _, stat := range all {
+		if stat.Comm == ownName || strings.HasPrefix(stat.Comm, Starling) {
+			pids = append(pids, stat.PID)
 		}
-	})
+	}
 	return pids
 }
 
-// sumOtherCPU returns the CPU time of all processes in proc, except for the given ones and their descendants.
+// sumOtherCPU returns the CPU time of all processes, except for the given ones and their descendants.
 // It also leaves out the kernel's threads, because they mostly write and sync files for the system under test.
-func sumOtherCPU(proc fs.FS, except []int) (sum time.Duration) {
+func sumOtherCPU(all []procfs.ProcStat, except []int) (sum time.Duration) {
+	const kernelThreadFlag = 0x200000 // PF_KTHREAD
 	used, children := map[int]time.Duration{}, map[int][]int{}
-	readProcessFiles(proc, "stat", func(pid int, stat []byte) {
-		if own, exited, err := parseStat(stat); err == nil && !isKernelThread(stat) {
-			parent := parseParent(stat)
-			used[pid], children[parent] = own+exited, append(children[parent], pid)
+	for _, stat := range all {
+		if stat.Flags&kernelThreadFlag == 0 {
+			own, exited := splitCPU(stat)
+			used[stat.PID], children[stat.PPID] = own+exited, append(children[stat.PPID], stat.PID)
 		}
-	})
+	}
 	for pending := slices.Clone(except); len(pending) > 0; pending = pending[1:] {
 		pid := pending[0]
 		pending = append(pending, children[pid]...)
@@ -107,19 +109,4 @@ func sumOtherCPU(proc fs.FS, except []int) (sum time.Duration) {
 		sum += d
 	}
 	return sum
-}
-
-// readProcessFiles calls visit with the named file of each process in proc, which is laid out like /proc. It
-// skips processes that exit meanwhile.
-func readProcessFiles(proc fs.FS, file string, visit func(pid int, content []byte)) {
-	entries, _ := fs.ReadDir(proc, ".") // a system without /proc lists no processes
-	for _, entry := range entries {
-		pid, err := strconv.Atoi(entry.Name())
-		if err != nil {
-			continue
-		}
-		if content, err := fs.ReadFile(proc, path.Join(entry.Name(), file)); err == nil {
-			visit(pid, content)
-		}
-	}
 }

@@ -1,18 +1,18 @@
 package bench
 
 import (
-	"fmt"
 	"slices"
 	"strings"
 	"testing"
-	"testing/fstest"
 	"testing/synctest"
 	"time"
+
+	"github.com/prometheus/procfs"
 )
 
 func TestSumOtherCPU(t *testing.T) {
 	const program, kernelThread = 4194304, 2129984
-	proc := fstest.MapFS{"43/stat": {}, "44/comm": {}}
+	var all []procfs.ProcStat
 	for _, p := range []struct{ pid, parent, flags int }{
 		{1, 0, program},
 		{7, 2, kernelThread},
@@ -23,21 +23,16 @@ func TestSumOtherCPU(t *testing.T) {
 		{20, 1, program},  // a server that the benchmark did not start
 		{42, 10, program},
 	} {
-		stat := fmt.Appendf(nil, "%d (a) S %d 0 0 0 -1 %d 0 0 0 0 40 30 20 10", p.pid, p.parent, p.flags)
-		proc[fmt.Sprintf("%d/stat", p.pid)] = &fstest.MapFile{Data: stat}
+		all = append(all, procfs.ProcStat{PID: p.pid, PPID: p.parent, Flags: uint(p.flags), UTime: 40, STime: 30, CUTime: 20, CSTime: 10})
 	}
-	proc["self/stat"] = proc["11/stat"]
-	if got := sumOtherCPU(proc, []int{11, 20}); got != 3*time.Second {
+	if got := sumOtherCPU(all, []int{11, 20}); got != 3*time.Second {
 		t.Errorf("got %v, want one second each for the processes 1, 10 and 42", got)
 	}
 }
 
 func TestFindLocalNodes(t *testing.T) {
-	proc := fstest.MapFS{}
-	for dir, name := range map[string]string{"self": "new", "1": "init", "2": "new", "3": "starling-0.7", "4": "newer"} {
-		proc[dir+"/comm"] = &fstest.MapFile{Data: []byte(name + "\n")}
-	}
-	if got := findLocalNodes(proc); !slices.Equal(got, []int{2, 3}) {
+	all := []procfs.ProcStat{{PID: 1, Comm: "init"}, {PID: 2, Comm: "new"}, {PID: 3, Comm: "starling-0.7"}, {PID: 4, Comm: "newer"}}
+	if got := findLocalNodes(all, "new"); !slices.Equal(got, []int{2, 3}) {
 		t.Errorf("got %v", got)
 	}
 }

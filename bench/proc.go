@@ -1,25 +1,35 @@
 package bench
 
 import (
-	"bytes"
 	"errors"
-	"fmt"
 	"os"
-	"path/filepath"
-	"strconv"
+	"slices"
 	"time"
+
+	"github.com/prometheus/procfs"
 )
 
 // tick is the time unit of /proc/PID/stat, which is the same on every Linux system.
 const tick = 10 * time.Millisecond
 
+// readProcess calls a method of [procfs.Proc] for the process with the given ID.
+func readProcess[T any](pid int, read func(procfs.Proc) (T, error)) (none T, err error) {
+	p, err := procfs.NewProc(pid)
+	if err != nil {
+		return none, err
+	}
+	return read(p)
+}
+
 // cpuOf returns the user and system CPU time of a process, and that of its children that have exited.
 func cpuOf(pid int) (own, exited time.Duration, err error) {
-	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-	if err != nil {
-		return 0, 0, err
-	}
-	return parseStat(b)
+	stat, err := readProcess(pid, procfs.Proc.Stat)
+	own, exited = splitCPU(stat)
+	return own, exited, err
+}
+
+func splitCPU(stat procfs.ProcStat) (own, exited time.Duration) {
+	return time.Duration(stat.UTime+stat.STime) * tick, time.Duration(stat.CUTime+stat.CSTime) * tick
 }
 
 // CPUOf returns the total CPU time of the processes and their children. Children count because Redis rewrites
@@ -28,76 +38,26 @@ func CPUOf(pids []int) (sum time.Duration, err error) {
 	for _, pid := range pids {
 		own, exited, errOf := cpuOf(pid)
 		sum, err = sum+own+exited, errors.Join(err, errOf)
-		for _, child := range childrenOf(pid) {
-			own, exited, _ := cpuOf(child) // ignore the error, because the child may have just exited
+	}
+	for _, stat := range listProcesses() {
+		if slices.Contains(pids, stat.PPID) {
+			own, exited := splitCPU(stat)
 			sum += own + exited
 		}
 	}
 	return sum, err
 }
 
-// childrenOf returns the children of a process, or nil if the kernel does not list them.
-func childrenOf(pid int) (pids []int) {
-	lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid)) // one file per thread
-	for _, name := range lists {
-		b, _ := os.ReadFile(name) // ignore the error, because the thread may have just exited
-		for field := range bytes.FieldsSeq(b) {
-			if child, err := strconv.Atoi(string(field)); err == nil {
-				pids = append(pids, child)
-			}
+// listProcesses returns the status of each process. It skips processes that exit meanwhile, and returns nil on a
+// system without /proc.
+func listProcesses() (all []procfs.ProcStat) {
+	processes, _ := procfs.AllProcs() // nil after an error
+	for _, p := range processes {
+		if stat, err := p.Stat(); err == nil {
+			all = append(all, stat)
 		}
 	}
-	return pids
-}
-
-// parseStat returns the CPU times of a process and of its exited children, from fields 14 to 17 of
-// /proc/PID/stat.
-func parseStat(b []byte) (own, exited time.Duration, err error) {
-	fields, err := statFields(b)
-	if err != nil {
-		return 0, 0, err
-	}
-	var ticks [4]time.Duration
-	for i := range ticks {
-		n, err := strconv.ParseInt(string(fields[11+i]), 10, 64)
-		if err != nil {
-			return 0, 0, fmt.Errorf("/proc/PID/stat: %w", err)
-		}
-		ticks[i] = time.Duration(n) * tick
-	}
-	return ticks[0] + ticks[1], ticks[2] + ticks[3], nil
-}
-
-// statFields returns the fields of /proc/PID/stat from the third on. The second is a name in parentheses,
-// which may contain any character.
-func statFields(b []byte) ([][]byte, error) {
-	end := bytes.LastIndexByte(b, ')')
-	fields := bytes.Fields(b[end+1:])
-	if end < 0 || len(fields) < 15 {
-		return nil, errors.New("/proc/PID/stat has too few fields")
-	}
-	return fields, nil
-}
-
-// parseParent returns the ID of a process's parent, from field 4 of /proc/PID/stat, or 0 if it is malformed.
-func parseParent(stat []byte) int {
-	fields, err := statFields(stat)
-	if err != nil {
-		return 0
-	}
-	parent, _ := strconv.Atoi(string(fields[1])) // 0 after an error
-	return parent
-}
-
-// isKernelThread tests the flag PF_KTHREAD, in field 9 of /proc/PID/stat.
-func isKernelThread(stat []byte) bool {
-	const kernelThreadFlag = 0x200000
-	fields, err := statFields(stat)
-	if err != nil {
-		return false
-	}
-	flags, err := strconv.ParseUint(string(fields[6]), 10, 64)
-	return err == nil && flags&kernelThreadFlag != 0
+	return all
 }
 
 // cpuMeter measures the CPU time of the servers and of this process.
@@ -132,7 +92,7 @@ func (m *cpuMeter) readTimes() (now cpuTimes, err error) {
 	if now.self, _, err = cpuOf(os.Getpid()); err != nil {
 		return now, err
 	}
-	now.others = sumOtherCPU(os.DirFS("/proc"), append([]int{os.Getpid()}, m.pids...))
+	now.others = sumOtherCPU(listProcesses(), append([]int{os.Getpid()}, m.pids...))
 	now.servers, err = CPUOf(m.pids)
 	return now, err
 }
@@ -159,57 +119,24 @@ func (c Costs) perRequest(requests float64) Costs {
 
 // readCosts returns the counters of the processes since they started, or an error if the kernel does not
 // provide them.
-func readCosts(pids []int) (Costs, error) {
-	var reads, writes, written, toDisk, switches, forced, faults int64
+func readCosts(pids []int) (c Costs, err error) {
 	for _, pid := range pids {
-		io, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", pid))
-		stat, errStat := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+		io, err := readProcess(pid, procfs.Proc.IO)
+		stat, errStat := readProcess(pid, procfs.Proc.Stat)
 		if err := errors.Join(err, errStat); err != nil {
 			return Costs{}, err
 		}
-		err = readFields(io, map[string]*int64{"syscr": &reads, "syscw": &writes, "wchar": &written, "write_bytes": &toDisk})
-		if err != nil {
-			return Costs{}, err
-		}
-		fields, err := statFields(stat)
-		if err != nil {
-			return Costs{}, err
-		}
-		minor, err := strconv.ParseInt(string(fields[7]), 10, 64)
-		if err != nil {
-			return Costs{}, err
-		}
-		faults += minor
-		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))
-		for _, name := range threads {
-			status, _ := os.ReadFile(name) // ignore the error, because the thread may have just exited
-			_ = readFields(status, map[string]*int64{"voluntary_ctxt_switches": &switches, "nonvoluntary_ctxt_switches": &forced})
+		c.Calls += float64(io.SyscR + io.SyscW)
+		c.Written += float64(io.WChar)
+		c.ToDisk += float64(io.WriteBytes)
+		c.Faults += float64(stat.MinFlt)
+		threads, _ := procfs.AllThreads(pid) // ignore errors, because the process or a thread may have just exited
+		for _, thread := range threads {
+			status, _ := thread.NewStatus()
+			c.Switches += float64(status.TotalCtxtSwitches())
 		}
 	}
-	return Costs{float64(reads + writes), float64(switches + forced), float64(written), float64(toDisk), float64(faults)}, nil
-}
-
-// readFields parses lines such as "RssAnon: 1234 kB". It looks up each line's name in the map fields, and
-// adds the number to the variable found there. It fails if a name in the map has no line.
-func readFields(b []byte, fields map[string]*int64) error {
-	found := 0
-	for line := range bytes.Lines(b) {
-		name, value, _ := bytes.Cut(line, []byte(":"))
-		into := fields[string(name)]
-		if into == nil {
-			continue
-		}
-		n, err := strconv.ParseInt(string(bytes.TrimSpace(bytes.TrimSuffix(bytes.TrimSpace(value), []byte("kB")))), 10, 64)
-		if err != nil {
-			return fmt.Errorf("/proc/PID: %w", err)
-		}
-		*into += n
-		found++
-	}
-	if found != len(fields) {
-		return fmt.Errorf("/proc/PID has %d of the %d fields that are needed", found, len(fields))
-	}
-	return nil
+	return c, nil
 }
 
 // Resident is the resident memory of a process, in bytes.
@@ -221,20 +148,11 @@ type Resident struct {
 
 // ResidentOf reads the resident memory of a process from /proc/PID/status.
 func ResidentOf(pid int) (Resident, error) {
-	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
-	if err != nil {
-		return Resident{}, err
+	status, err := readProcess(pid, procfs.Proc.NewStatus)
+	if err == nil && status.VmHWM == 0 {
+		err = errors.New("the process has exited, or the kernel does not report its memory")
 	}
-	return parseStatus(b)
-}
-
-// parseStatus reads lines such as "RssAnon:    1234 kB".
-func parseStatus(b []byte) (r Resident, err error) {
-	fields := map[string]*int64{"RssAnon": &r.Anon, "RssFile": &r.File, "VmHWM": &r.Peak}
-	if err := readFields(b, fields); err != nil {
-		return Resident{}, err
-	}
-	return Resident{Anon: r.Anon << 10, File: r.File << 10, Peak: r.Peak << 10}, nil
+	return Resident{Anon: int64(status.RssAnon), File: int64(status.RssFile), Peak: int64(status.VmHWM)}, err
 }
 
 // Slope returns the resident memory per additional key, in bytes, from a least-squares fit of memory against

@@ -5,15 +5,15 @@ package bench
 import (
 	"errors"
 	"os/exec"
-	"path/filepath"
+	"runtime"
 	"testing"
 	"time"
 )
 
 // The CPU time of a child counts for its parent, both while the child runs and after it has exited.
 func TestCPUOfChildren(t *testing.T) {
-	if lists, _ := filepath.Glob("/proc/self/task/*/children"); len(lists) == 0 {
-		t.Skip("the kernel does not list children")
+	if runtime.GOOS != "linux" {
+		t.Skip("it needs /proc")
 	}
 	const work = 5 * tick
 	parent := exec.CommandContext(t.Context(), "sh", "-c", "(while :; do :; done) & read line; kill $!; wait; read line; exit 0")

@@ -4,28 +4,7 @@ import (
 	"os"
 	"runtime"
 	"testing"
-	"time"
 )
-
-func TestParseStat(t *testing.T) {
-	const line = "42 (a) b (c) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 7 8 20 0 9 0 1 2 3"
-	if own, exited, err := parseStat([]byte(line)); err != nil || own != 3*time.Second || exited != 150*time.Millisecond {
-		t.Errorf("got %v, %v, %v", own, exited, err)
-	}
-	for _, bad := range []string{"", "42 (a) S", "42 (a) S 1 42 42 0 -1 4194304 100 0 0 0 x 50 7 8"} {
-		if own, _, err := parseStat([]byte(bad)); err == nil {
-			t.Errorf("%q: %v", bad, own)
-		}
-	}
-}
-
-func FuzzParseStat(f *testing.F) {
-	f.Add([]byte("42 (a) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 7 8"))
-	f.Fuzz(func(_ *testing.T, b []byte) {
-		_, _, _ = parseStat(b)
-		_, _ = isKernelThread(b), parseParent(b)
-	})
-}
 
 func TestCPUMeter(t *testing.T) {
 	if _, err := os.Stat("/proc/self/stat"); err != nil {
@@ -77,18 +56,6 @@ func TestCosts(t *testing.T) {
 	}
 	if _, err := readCosts([]int{-1}); err == nil {
 		t.Error("got costs for a nonexistent process")
-	}
-}
-
-func TestParseStatus(t *testing.T) {
-	r, err := parseStatus([]byte("Name:\ta b\nVmHWM:\t    3000 kB\nRssAnon:\t    1000 kB\nRssFile:\t      24 kB\nThreads:\t3\n"))
-	if err != nil || r != (Resident{Anon: 1000 << 10, File: 24 << 10, Peak: 3000 << 10}) {
-		t.Errorf("%+v, %v", r, err)
-	}
-	for _, text := range []string{"", "RssAnon: 1 kB\n", "VmHWM: 1 kB\nRssAnon: x kB\nRssFile: 1 kB\n"} {
-		if _, err := parseStatus([]byte(text)); err == nil {
-			t.Errorf("%q was parsed without an error", text)
-		}
 	}
 }
 

@@ -1,17 +1,16 @@
 package chaos
 
 import (
-	"bufio"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
+	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -182,7 +181,7 @@ func (t *tester) recordUsage(ctx context.Context) {
 	}
 }
 
-func (t *tester) fetchMetrics(ctx context.Context, h *host) map[string]float64 {
+func (t *tester) fetchMetrics(ctx context.Context, h *host) bench.Metrics {
 	if h.admin == "" {
 		return nil
 	}
@@ -193,10 +192,9 @@ func (t *tester) fetchMetrics(ctx context.Context, h *host) map[string]float64 {
 		return nil
 	}
 	defer body.Close() //nolint:errcheck // the body is only read
-	all := make(map[string]float64)
-	for lines := bufio.NewScanner(body); lines.Scan(); {
-		name, text, _ := strings.Cut(lines.Text(), " ")
-		all[name], _ = strconv.ParseFloat(text, 64) // comment lines parse as 0, which is harmless
+	all := bench.Metrics{}
+	if all.AddText(body) != nil {
+		return nil
 	}
 	return all
 }

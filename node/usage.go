@@ -5,14 +5,13 @@ import (
 	"errors"
 	"maps"
 	"net/http"
-	"os"
 	"runtime/metrics"
 	"slices"
-	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/procfs"
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/base/broadcast"
@@ -254,13 +253,9 @@ func (n *Node) measureResources() *schema.Resources {
 // measureMemory returns the resident memory of the process. It excludes mapped files, which the kernel can
 // evict. Without Linux's /proc, it returns the memory that the Go runtime holds.
 func measureMemory() uint64 {
-	if statm, err := os.ReadFile("/proc/self/statm"); err == nil {
-		if fields := strings.Fields(string(statm)); len(fields) >= 3 {
-			resident, residentErr := strconv.ParseUint(fields[1], 10, 64)
-			files, filesErr := strconv.ParseUint(fields[2], 10, 64)
-			if residentErr == nil && filesErr == nil && resident > files {
-				return (resident - files) * uint64(os.Getpagesize())
-			}
+	if self, err := procfs.Self(); err == nil {
+		if statm, err := self.Statm(); err == nil && statm.Resident > statm.Shared {
+			return statm.ResidentBytes() - statm.SHRBytes()
 		}
 	}
 	held := []metrics.Sample{{Name: "/memory/classes/total:bytes"}, {Name: "/memory/classes/heap/released:bytes"}}

@@ -157,15 +157,12 @@ func (n *neighborTrial) prepareUsers(ctx context.Context) error {
 // countShortages returns the first node's refusals and evictions so far.
 func (n *neighborTrial) countShortages(ctx context.Context) (counts [2]float64, err error) {
 	text, err := n.sendAsAdmin(ctx, http.MethodGet, n.Nodes[0].Admin+"/metrics", "")
-	for line := range strings.Lines(string(text)) {
-		for i, format := range []string{"starling_http_refused_total%s %g", "starling_http_evicted_total%s %g"} {
-			var value float64
-			if _, err := fmt.Sscanf(line, format, new(string), &value); err == nil {
-				counts[i] += value
-			}
-		}
+	if err != nil {
+		return counts, err
 	}
-	return counts, err
+	m := bench.Metrics{}
+	err = m.AddText(bytes.NewReader(text))
+	return [2]float64{m.Sum("starling_http_refused_total"), m.Sum("starling_http_evicted_total")}, err
 }
 
 // measureBeside returns a step that lets the greedy user take what it can, and then starts the modest user.

@@ -11,13 +11,13 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 	"syscall"
 	"time"
 
+	"github.com/prometheus/procfs"
 	"github.com/valyala/fasthttp"
 	"golang.org/x/sys/unix"
 
@@ -169,14 +169,13 @@ func (c *cluster) close() error {
 	return err
 }
 
-// countIO returns the sum of a counter in /proc/PID/io over the nodes that are still running.
-func (c *cluster) countIO(counter string) (sum float64) {
-	pattern := regexp.MustCompile(`(?m)^` + counter + `: (\d+)`)
+// countIO returns the bytes that the running nodes have read from storage, and written to it.
+func (c *cluster) countIO() (sum procfs.ProcIO) {
 	for _, pid := range c.listPIDs() {
-		text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/io", pid))
-		if match := pattern.FindSubmatch(text); match != nil {
-			n, _ := strconv.ParseFloat(string(match[1]), 64)
-			sum += n
+		if p, err := procfs.NewProc(pid); err == nil {
+			counters, _ := p.IO() // zero if the node has just exited
+			sum.ReadBytes += counters.ReadBytes
+			sum.WriteBytes += counters.WriteBytes
 		}
 	}
 	return sum

@@ -87,8 +87,8 @@ func (c *cluster) fill(ctx context.Context) (f fillCosts, err error) {
 	if err := group.Wait(); err != nil {
 		return f, err
 	}
-	for c.countIO("write_bytes") > f.Written+(1<<20) {
-		f.Written = c.countIO("write_bytes")
+	for float64(c.countIO().WriteBytes) > f.Written+(1<<20) {
+		f.Written = float64(c.countIO().WriteBytes)
 		if err := deadline.Sleep(ctx, 3*time.Second); err != nil {
 			return f, err
 		}

@@ -80,7 +80,7 @@ func measureCold(ctx context.Context, c *cluster, r request) ([]figure, error) {
 	if err := c.start(ctx, c.memoryFlag()); err != nil {
 		return nil, err
 	}
-	before := c.countIO("read_bytes")
+	before := float64(c.countIO().ReadBytes)
 	result, err := runLoad(ctx, c.newLoad(r))
 	if err != nil {
 		return nil, err
@@ -89,7 +89,7 @@ func measureCold(ctx context.Context, c *cluster, r request) ([]figure, error) {
 		{"requests per second", result.Throughput, higher},
 		countFailures(result.Failed()),
 		{"p99 ms", result.Latency.P99, unchecked},
-		{"KB read per request", (c.countIO("read_bytes") - before) / float64(max(result.Done, 1)) / 1000, unchecked},
+		{"KB read per request", (float64(c.countIO().ReadBytes) - before) / float64(max(result.Done, 1)) / 1000, unchecked},
 		{"CPU us per request", result.CPU.Per100k * 10, unchecked},
 	}, nil
 }
