@@ -120,10 +120,11 @@ func TestCellsAreStoredAsWritten(t *testing.T) {
 		for _, id := range []string{"id", "1", "2", "3"} {
 			cell := "v"
 			if id != "id" {
-				cell = ""
+				var text strings.Builder
 				for range random.IntN(8) {
-					cell += parts[random.IntN(len(parts))]
+					text.WriteString(parts[random.IntN(len(parts))])
 				}
+				cell = text.String()
 				want.WriteString(id + "=" + cell + "\n")
 			}
 			_ = w.Write([]string{id, cell})
