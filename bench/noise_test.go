@@ -12,7 +12,7 @@ import (
 
 func TestSumOtherCPU(t *testing.T) {
 	const program, kernelThread = 4194304, 2129984
-	var all []procfs.ProcStat
+	all := make([]procfs.ProcStat, 0, 8)
 	for _, p := range []struct{ pid, parent, flags int }{
 		{1, 0, program},
 		{7, 2, kernelThread},
