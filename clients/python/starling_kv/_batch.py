@@ -176,7 +176,7 @@ def _parse_results(reply: Reply, requests: Sequence[_Request]) -> list[Result]:
     answers = reply.json().get("answers", [])
     if len(answers) != len(requests):
         raise reply.reject("does not have a result for each request")
-    return list(map(_parse_result, requests, answers))
+    return list(map(_parse_result, requests, answers, strict=True))
 
 
 def _parse_result(request: _Request, answer: dict[str, Any]) -> Result:

@@ -6,7 +6,7 @@ from ._datatypes import Counter, Hash, Set, SortedSet
 from ._encoding import check_conditions, decode_name, format_duration, format_path, parse_time, to_bytes
 from ._errors import StarlingError, report_remainder
 from ._feed import Watcher
-from ._handles import Handle, R, iteration, operation
+from ._handles import Handle, Runner, iteration, operation
 from ._options import DeleteOptions, Duration, GetOptions, ListOptions, PutOptions, RequestOptions, UpdateOptions, WriteOptions
 from ._properties import BucketInfo, Properties, encode_properties, parse_bucket
 from ._runners import Items, Resolve, Steps
@@ -29,7 +29,7 @@ _MAX_UPDATE_ROUNDS = 16
 _ALL_VALUES = "*"  # The context in the error of a delete that had none. A repetition with None would delete nothing.
 
 
-class BaseBucket(Handle[R]):
+class BaseBucket[R: Runner](Handle[R]):
     """A namespace of keys. It does not have to be created first."""
 
     def __init__(self, runner: R, transport: Transport, name: str) -> None:

@@ -11,7 +11,7 @@ from ._batch import Check, Delete, Get, Put, Result, run_atomic, run_batch
 from ._bucket import BaseBucket
 from ._connections import Connections, CustomTransport, LoopConnections
 from ._encoding import encode_text, format_duration
-from ._handles import Handle, R, operation
+from ._handles import Handle, Runner, operation
 from ._options import BatchOptions, Duration, WriteOptions
 from ._pool import Pool
 from ._properties import BucketInfo, parse_bucket
@@ -30,7 +30,7 @@ class DerivedToken:
     expires: datetime
 
 
-class _Store(Handle[R]):
+class _Store[R: Runner](Handle[R]):
     """Access to the data of a cluster."""
 
     def bucket(self, name: str) -> BaseBucket[R]:
@@ -47,7 +47,7 @@ class _Store(Handle[R]):
         return run_atomic(self._transport, list(requests), options)
 
 
-class BaseSession(_Store[R]):
+class BaseSession[R: Runner](_Store[R]):
     """Sends requests whose reads never go back in time, at any node and even with r=1.
 
     A session supports get, put, delete, update and batches. Other requests, and writes to less than a majority, fail with
@@ -68,7 +68,7 @@ Session = BaseSession[SyncRunner]
 AsyncSession = BaseSession[AsyncRunner]
 
 
-class _BaseClient(_Store[R], ABC):
+class _BaseClient[R: Runner](_Store[R], ABC):
     def __init__(
         self, endpoints: str | Sequence[str], *, token: Token = None, attempts: int = 8, discovery: bool | None = None,
         tls: ssl.SSLContext | None = None, transport: CustomTransport = None, steering: bool = True, allow_token_over_http: bool = False,

@@ -70,12 +70,9 @@ class Clock:
 
     def note_refusal(self, write_id: str) -> None:
         """Ignore the endpoints that report this ID's time, until the next refusal. A wrong Date would otherwise fail every write."""
-        self._refused = (uuid.UUID(write_id).int >> 80) / 1000 - _read_local_time()
+        self._refused = uuid.UUID(write_id).time / 1000 - _read_local_time()
 
     def create_write_id(self) -> str:
         """Return a UUIDv7. Its random bits come from the kernel, so forked processes do not repeat them."""
         now = _read_local_time() + self._choose_offset()
-        raw = bytearray(int(now * 1000).to_bytes(6) + os.urandom(10))
-        raw[6] = raw[6] & 0x0F | 0x70
-        raw[8] = raw[8] & 0x3F | 0x80
-        return str(uuid.UUID(bytes=bytes(raw)))
+        return str(uuid.UUID(bytes=int(now * 1000).to_bytes(6) + os.urandom(10), version=7))  # uuid.uuid7 knows only the local time.

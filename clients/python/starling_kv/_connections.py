@@ -3,14 +3,13 @@
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator, Callable
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import httpx
 
 from ._pool import is_loopback
 from ._process import Process, ProcessLock, identify_process
 
-H = TypeVar("H", bound=httpx.Client | httpx.AsyncClient)
 _Transport = httpx.BaseTransport | httpx.AsyncBaseTransport
 CustomTransport = _Transport | Callable[[], _Transport] | None
 
@@ -25,7 +24,7 @@ class _Owner(NamedTuple):
     """Ignores HTTP_PROXY. Requests to this machine carry their token unencrypted, which a proxy must not see."""
 
 
-class Connections(Generic[H]):
+class Connections[H: httpx.Client | httpx.AsyncClient]:
     """Holds an httpx client for each owner. Inherited ones are never closed, because that could disturb the parent process."""
 
     def __init__(self, create: Callable[..., H], tls: ssl.SSLContext | None, transport: CustomTransport) -> None:
@@ -69,7 +68,7 @@ class LoopConnections:
 
     def __init__(self, tls: ssl.SSLContext | None, transport: CustomTransport) -> None:
         self._connections = Connections(httpx.AsyncClient, tls, transport)
-        self._closers: dict[asyncio.AbstractEventLoop, AsyncGenerator[None, None]] = {}
+        self._closers: dict[asyncio.AbstractEventLoop, AsyncGenerator[None]] = {}
 
     async def get(self, url: httpx.URL) -> httpx.AsyncClient:
         loop = asyncio.get_running_loop()
@@ -92,7 +91,7 @@ class LoopConnections:
                 self._connections.detach(loop)  # If the loop did not shut down properly, the garbage collector closes its sockets.
                 self._closers.pop(loop, None)
 
-    async def _close_at_shutdown(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
+    async def _close_at_shutdown(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None]:
         """A loop has no hook for its shutdown, but it closes all unfinished generators then."""
         try:
             yield

@@ -1,14 +1,12 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar, Unpack
+from typing import Any, Unpack
 
 from ._encoding import Text, decode_field, decode_name, encode_field, encode_text
-from ._handles import Handle, R, iteration, operation
+from ._handles import Handle, Runner, iteration, operation
 from ._options import ChangeOptions, PageOptions, RequestOptions, WriteOptions
 from ._runners import Items, Steps
 from ._transport import LONG_TIMEOUT, Call, Transport
-
-V = TypeVar("V", bound=str | float)
 
 
 @dataclass(frozen=True)
@@ -23,7 +21,7 @@ class Changed:
     """The new values of the items that were incremented."""
 
 
-class _DataType(Handle[R]):
+class _DataType[R: Runner](Handle[R]):
     def __init__(self, runner: R, transport: Transport, path: str) -> None:
         super().__init__(runner, transport)
         self._path = path
@@ -41,7 +39,7 @@ class _DataType(Handle[R]):
         return self._transport.fetch_json(Call("POST", self._path, options, body, write="header"), *required)
 
 
-class Counter(_DataType[R]):
+class Counter[R: Runner](_DataType[R]):
     """A number whose concurrent increments all count. Whole numbers are returned as int, and are exact."""
 
     @operation
@@ -60,7 +58,7 @@ class Counter(_DataType[R]):
         yield from self._write({"set": value}, options, "value")
 
 
-class _Collection(_DataType[R]):
+class _Collection[R: Runner](_DataType[R]):
     @operation
     def count(self, **options: Unpack[RequestOptions]) -> Steps[int]:
         return self._read("count", {**options, "count": True})
@@ -75,7 +73,7 @@ class _Collection(_DataType[R]):
         return Changed(result["added"], result["removed"], {decode_field(name): n for name, n in result.get("values", {}).items()})
 
 
-class Set(_Collection[R]):
+class Set[R: Runner](_Collection[R]):
     """A set of strings. If one client adds an item while another removes it, the item stays."""
 
     @operation
@@ -98,7 +96,7 @@ class Set(_Collection[R]):
         return self._transport.fetch_pages(self._path, "items", options, lambda page: map(decode_name, page["items"]))
 
 
-class _Mapping(_Collection[R], Generic[R, V]):
+class _Mapping[R: Runner, V: str | float](_Collection[R]):
     """A collection whose items have values. For one item, the later write wins and all increments count."""
 
     @operation
@@ -121,7 +119,7 @@ class _Mapping(_Collection[R], Generic[R, V]):
         return self._change({"set": _encode_values(set or {}), "add": _encode_values(add or {}), "remove": _encode_items(remove)}, options)
 
 
-class Hash(_Mapping[R, str]):
+class Hash[R: Runner](_Mapping[R, str]):
     """Fields with string values."""
 
     @operation
@@ -137,7 +135,7 @@ class Hash(_Mapping[R, str]):
         )
 
 
-class SortedSet(_Mapping[R, float]):
+class SortedSet[R: Runner](_Mapping[R, float]):
     """Items with scores."""
 
     @operation

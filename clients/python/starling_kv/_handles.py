@@ -2,17 +2,15 @@
 
 import functools
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, overload
 
 from ._runners import AsyncRunner, Items, Steps, SyncRunner
 from ._transport import Transport
 
-P = ParamSpec("P")
-T = TypeVar("T")
-R = TypeVar("R", bound=SyncRunner | AsyncRunner)
+type Runner = SyncRunner | AsyncRunner
 
 
-class Handle(Generic[R]):
+class Handle[R: Runner]:
     """An object that sends requests. The type of its runner decides whether its methods must be awaited."""
 
     def __init__(self, runner: R, transport: Transport) -> None:
@@ -25,7 +23,7 @@ def _bind(function: Callable[..., Any], handle: object, run: Callable[[Any], Any
     return functools.wraps(method)(lambda *args, **kwargs: run(method(*args, **kwargs)))
 
 
-class operation(Generic[P, T]):
+class operation[**P, T]:
     """Declares a method that returns one result."""
 
     def __init__(self, function: Callable[Concatenate[Any, P], Steps[T]]) -> None:
@@ -39,15 +37,15 @@ class operation(Generic[P, T]):
         return self._function if handle is None else _bind(self._function, handle, handle._runner.run)
 
 
-class iteration(Generic[P, T]):
+class iteration[**P, T]:
     """Declares a method whose result is for a "for" or "async for" loop."""
 
     def __init__(self, function: Callable[Concatenate[Any, P], Items[T]]) -> None:
         self._function = function
 
     @overload
-    def __get__(self, handle: Handle[SyncRunner], owner: object) -> Callable[P, Generator[T, None, None]]: ...
+    def __get__(self, handle: Handle[SyncRunner], owner: object) -> Callable[P, Generator[T]]: ...
     @overload
-    def __get__(self, handle: Handle[AsyncRunner], owner: object) -> Callable[P, AsyncGenerator[T, None]]: ...
+    def __get__(self, handle: Handle[AsyncRunner], owner: object) -> Callable[P, AsyncGenerator[T]]: ...
     def __get__(self, handle: Handle[Any] | None, owner: object) -> Any:
         return self._function if handle is None else _bind(self._function, handle, handle._runner.iterate)

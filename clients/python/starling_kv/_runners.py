@@ -11,14 +11,12 @@ import threading
 import time
 from collections.abc import AsyncGenerator, Callable, Generator
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 import httpx
 
 from ._connections import Connections, LoopConnections
 from ._process import Process, identify_process
-
-T = TypeVar("T")
 
 _CANCEL_INTERVAL = 0.1
 
@@ -48,7 +46,7 @@ class Resolve:
 class Spawn:
     """Runs steps in the background, until they end or the runner is closed. They must limit their own time, and raise nothing."""
 
-    steps: "Steps[None]"
+    steps: Steps[None]
 
 
 @dataclass
@@ -58,30 +56,30 @@ class Race:
     The result is the first outcome that is final, or otherwise that of second. The other branch is cancelled.
     """
 
-    first: "Steps[Any]"
-    second: "Steps[Any]"
+    first: Steps[Any]
+    second: Steps[Any]
     is_final: Callable[[Any, bool], bool]
     """Receives the result or the exception of a branch, and whether that branch is first."""
 
 
 @dataclass
-class Emit(Generic[T]):
+class Emit[T]:
     """Passes an item to the application's loop."""
 
     item: T
 
 
-Effect = Send | Sleep | Resolve | Spawn | Race
-Steps = Generator[Effect, Any, T]
-Items = Generator[Effect | Emit[T], Any, None]
+type Effect = Send | Sleep | Resolve | Spawn | Race
+type Steps[T] = Generator[Effect, Any, T]
+type Items[T] = Generator[Effect | Emit[T], Any]
 
 
-def _emit_result(steps: Steps[T]) -> Items[T]:
+def _emit_result[T](steps: Steps[T]) -> Items[T]:
     result = yield from steps
     yield Emit(result)
 
 
-class _Stepper(Generic[T]):
+class _Stepper[T]:
     """Iterates over a generator's effects. The runner stores the result or the error of each before it takes the next."""
 
     def __init__(self, steps: Items[T]) -> None:
@@ -89,7 +87,7 @@ class _Stepper(Generic[T]):
         self.result: object = None
         self.error: Exception | None = None
 
-    def __iter__(self) -> "_Stepper[T]":
+    def __iter__(self) -> _Stepper[T]:
         return self
 
     def __next__(self) -> Effect | Emit[T]:
@@ -112,11 +110,11 @@ class SyncRunner:
         for http in self._connections.detach(None):
             http.close()
 
-    def run(self, steps: Steps[T]) -> T:
+    def run[T](self, steps: Steps[T]) -> T:
         [result] = self.iterate(_emit_result(steps))
         return result
 
-    def iterate(self, steps: Items[T]) -> Generator[T, None, None]:
+    def iterate[T](self, steps: Items[T]) -> Generator[T]:
         stepper = _Stepper(steps)
         for effect in stepper:
             if isinstance(effect, Emit):
@@ -173,11 +171,11 @@ class AsyncRunner:
         await _cancel([task for task in self._tasks.copy() if task.get_loop() is asyncio.get_running_loop()])
         await self._connections.aclose()
 
-    async def run(self, steps: Steps[T]) -> T:
+    async def run[T](self, steps: Steps[T]) -> T:
         [result] = [item async for item in self.iterate(_emit_result(steps))]
         return result
 
-    async def iterate(self, steps: Items[T]) -> AsyncGenerator[T, None]:
+    async def iterate[T](self, steps: Items[T]) -> AsyncGenerator[T]:
         stepper = _Stepper(steps)
         for effect in stepper:
             if isinstance(effect, Emit):

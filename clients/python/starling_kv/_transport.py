@@ -9,7 +9,7 @@ import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 import httpx
 
@@ -22,7 +22,6 @@ from ._process import ProcessLock
 from ._runners import Emit, Items, Race, Resolve, Send, Sleep, Steps
 from ._steering import MAX_SMALL_BODY, Kind, Monitor, Steering, is_conclusive
 
-T = TypeVar("T")
 Token = str | Callable[[], str | Awaitable[str]] | None
 
 CONTEXT = "x-starling-context"
@@ -308,7 +307,9 @@ class Transport:
     def fetch_json(self, call: Call, *required: str) -> Steps[dict[str, Any]]:
         return (yield from self.send(call)).json(*required)
 
-    def fetch_pages(self, path: str, required: str, options: Mapping[str, Any], parse: Callable[[dict[str, Any]], Iterable[T]]) -> Items[T]:
+    def fetch_pages[T](
+        self, path: str, required: str, options: Mapping[str, Any], parse: Callable[[dict[str, Any]], Iterable[T]]
+    ) -> Items[T]:
         """Emit the items of a listing. Each page must have the required field, and may be empty without being the last."""
         query = dict(options)
         if "limit" in query:

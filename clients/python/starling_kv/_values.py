@@ -22,7 +22,7 @@ class Value:
     """Names the compression of data. The client neither compresses nor decompresses values."""
 
     @staticmethod
-    def from_json(data: object, meta: Mapping[str, str] | None = None) -> "Value":
+    def from_json(data: object, meta: Mapping[str, str] | None = None) -> Value:
         """Return a value that holds data as JSON."""
         return Value(json.dumps(data, allow_nan=False), "application/json", meta or {})
 

@@ -73,7 +73,7 @@ class MockCluster(unittest.TestCase):
 def in_virtual_time(test: Callable[[Any], Awaitable[None]]) -> Callable[[Any], None]:
     """Run a test in an event loop that advances the clock instead of waiting. The test must leave no task behind."""
 
-    def run(self: "AsyncSteeringTest") -> None:
+    def run(self: AsyncSteeringTest) -> None:
         def select(timeout: float) -> list[Any]:
             self.now += timeout + 1e-9
             return []

@@ -1,7 +1,6 @@
 """Increment a counter concurrently, send every increment twice, and check that each counts once."""
 
 import argparse
-import os
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -11,21 +10,13 @@ from starling_kv import Client, StarlingError
 VISITS = 20
 
 
-def new_write_id() -> str:
-    """Return a UUIDv7, like uuid.uuid7 of Python 3.14."""
-    b = bytearray((time.time_ns() // 1_000_000).to_bytes(6, "big") + os.urandom(10))
-    b[6] = b[6] & 0x0F | 0x70  # version 7
-    b[8] = b[8] & 0x3F | 0x80  # variant
-    return str(uuid.UUID(bytes=bytes(b)))
-
-
 def count_visit(counter):
     """Add 1 to the counter. All requests with the same write ID count as one increment.
 
     The client generates an ID for its own retries. Choose the ID yourself if your program may repeat the call, which it can do
     for up to two minutes.
     """
-    write_id = new_write_id()
+    write_id = str(uuid.uuid7())
     try:
         counter.add(1, write_id=write_id)
     except StarlingError as error:
