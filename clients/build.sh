@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the Python wheel and the npm archive in the given folder. It needs Python 3.11 and Node 20, or later versions.
+# Builds the Python wheel and the npm archive in the given folder. It needs Python 3.15 and Node.js 26, or later versions.
 set -euo pipefail
 mkdir -p "${1:?usage: clients/build.sh FOLDER}"
 out=$(cd "$1" && pwd)

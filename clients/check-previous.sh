@@ -19,7 +19,7 @@ sed -i '/^delete /s/"ifMatch": "$etag"/&, "context": "$context"/' scenarios/scen
 python3 -m venv "$installed/venv"
 python=$installed/venv/bin/python
 PYTHON=$python ./build.sh "$installed"
-"$python" -m pip install --quiet --disable-pip-version-check --no-compile gunicorn==23.0.0 "$installed"/*.whl
+"$python" -m pip install --quiet --disable-pip-version-check --no-compile gunicorn==27.0.1 "$installed"/*.whl
 npm install --prefix "$installed" --loglevel=error --no-audit --no-fund "$installed"/*.tgz
 (cd typescript && npm ci --loglevel=error && cp -R "$installed/node_modules/@starling-kv/client/dist" . && npx tsc)
 

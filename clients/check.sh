@@ -12,7 +12,7 @@ trap 'rm -rf "$installed"' EXIT
 python3 -m venv "$installed/venv"
 python=$installed/venv/bin/python
 PYTHON=$python ./build.sh "$installed"
-"$python" -m pip install --quiet --disable-pip-version-check --no-compile -c ../.ci/lint/requirements.txt mypy gunicorn==23.0.0 \
+"$python" -m pip install --quiet --disable-pip-version-check --no-compile -c ../.ci/lint/requirements.txt mypy gunicorn==27.0.1 \
 	"$installed"/*.whl
 npm install --prefix "$installed" --loglevel=error --no-audit --no-fund "$installed"/*.tgz
 
@@ -21,11 +21,12 @@ npm install --prefix "$installed" --loglevel=error --no-audit --no-fund "$instal
 (cd typescript && npm ci --ignore-scripts --loglevel=error && cp -R "$installed/node_modules/@starling-kv/client/dist" . && npm test)
 
 # The npm package also installs from a folder in which nothing has been built, and CommonJS projects find its types.
+# Only TypeScript 5 and older need typesVersions for that.
 mkdir "$installed/folder" "$installed/app"
 cp -R typescript/{src,package.json,tsconfig*.json} "$installed/folder"
 npm install --prefix "$installed/app" --install-links --loglevel=error --no-audit --no-fund "$installed/folder"
 printf 'export * as %s from "@starling-kv/client%s";\n' client "" sync /sync file /sync/file >"$installed/app/main.ts"
-typescript/node_modules/.bin/tsc --strict --skipLibCheck --module commonjs --target es2022 "$installed/app/main.ts"
+npm exec --yes --package=typescript@5.9.3 -- tsc --strict --skipLibCheck --module commonjs --target es2022 "$installed/app/main.ts"
 (cd "$installed/app" && node --input-type=module -e 'import "@starling-kv/client"')
 
 STARLING_CLIENTS=$installed CHAOS_BINARY=$STARLING go test -tags clients -count=1 -vet=off ./scenarios
