@@ -1,5 +1,5 @@
 # docker build -t starling -f deploy/Dockerfile .
-FROM golang:1.26 AS build
+FROM golang:1.27 AS build
 WORKDIR /src
 COPY . .
 # --build-arg PGO=off compiles faster, without the profile.

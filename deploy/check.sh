@@ -63,7 +63,7 @@ image() {
 	mkdir -p "$root"/{usr,root,etc/ssl/certs} && mkdir -m 1777 "$root/tmp"
 	for dir in bin lib lib64; do ln -s "usr/$dir" "$root/$dir"; done
 	cp /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/"
-	builder bud -q -t golang:1.26 -f - "$work/golang" <<-END
+	builder bud -q -t golang:1.27 -f - "$work/golang" <<-END
 		FROM scratch
 		COPY root /
 		ENV PATH=/golang/bin:/usr/bin:/bin GOMODCACHE=/modules GOCACHE=/cache GOPROXY=off

@@ -124,7 +124,7 @@ function startApplication(connection) {
 
 /**
  * Compares all keys outside the queue, without relying on the importer.
- * @param {Redis[]} clients
+ * @param {InstanceType<typeof Redis>[]} clients
  */
 async function compareKeys(clients) {
   for (let n = 0; n < keys; n += 1000) {
