@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 )
@@ -28,6 +29,9 @@ type Cassandra struct {
 
 // packagedCassandra is where Apache's Debian and RPM packages install the jars.
 const packagedCassandra = "/usr/share/cassandra"
+
+// jvmDir is where Linux distributions install each version of Java. Tests replace it.
+var jvmDir = "/usr/lib/jvm"
 
 var (
 	// The server's jar is named cassandra-all in Maven, and apache-cassandra in releases.
@@ -46,21 +50,30 @@ func FindCassandra(ctx context.Context, home string, heapMiB int) Cassandra {
 			"or run make cassandra in Starling's source tree and use --cassandra bin/cassandra", home)
 		return c
 	}
-	java := "java"
-	if dir := os.Getenv("JAVA_HOME"); dir != "" {
-		java = filepath.Join(dir, "bin", java)
-	}
-	var line string
-	if c.java, line, c.Missing = findProgram(ctx, java, "-version", "version", "openjdk-17-jre-headless"); c.Missing != "" {
+	var version string
+	if c.java, version = findJava17(ctx); c.java == "" {
+		c.Missing = "Cassandra needs Java 17: apt-get install openjdk-17-jre-headless, or set JAVA_HOME to a JDK 17"
 		return c
 	}
-	version := java17Version.FindStringSubmatch(line)
-	if version == nil {
-		c.Missing = fmt.Sprintf("Cassandra needs Java 17, but %s is %s: set JAVA_HOME to a JDK 17", c.java, line)
-		return c
-	}
-	c.Version = fmt.Sprintf("Cassandra %s on Java %s", serverJarName.FindStringSubmatch(filepath.Base(c.serverJar))[1], version[1])
+	c.Version = fmt.Sprintf("Cassandra %s on Java %s", serverJarName.FindStringSubmatch(filepath.Base(c.serverJar))[1], version)
 	return c
+}
+
+// findJava17 returns the first Java 17 in $JAVA_HOME, on the PATH or in jvmDir, or "" if there is none.
+// The machine's default Java is usually too new for Cassandra.
+func findJava17(ctx context.Context) (path, version string) {
+	var candidates []string
+	if dir := os.Getenv("JAVA_HOME"); dir != "" {
+		candidates = append(candidates, filepath.Join(dir, "bin", "java"))
+	}
+	packaged, _ := filepath.Glob(filepath.Join(jvmDir, "*-17*", "bin", "java")) // the pattern is valid
+	for _, java := range slices.Concat(candidates, []string{"java"}, packaged) {
+		found, line, _ := findProgram(ctx, java, "-version", "version", "") // a missing program has no version
+		if match := java17Version.FindStringSubmatch(line); match != nil {
+			return found, match[1]
+		}
+	}
+	return "", ""
 }
 
 // findJar returns the path of a matching file in home or its subdirectory lib, or "" if there is none.
