@@ -138,7 +138,7 @@ cassandra: ## fetch the jars of Apache Cassandra into bin/cassandra, for the ben
 		-DoutputDirectory="$(CURDIR)/bin/cassandra/lib"
 
 .PHONY: ycsb
-ycsb: build ## run YCSB's workloads A, B, C, D and F on a local cluster; OPTIONS go to YCSB (needs Java 17 and Maven)
+ycsb: build ## run YCSB's workloads A, B, C, D and F on a local cluster; OPTIONS go to YCSB (needs Java 25 and Maven 3.10)
 	bench/ycsb/run.sh $(OPTIONS)
 
 .PHONY: guard

@@ -203,7 +203,7 @@ class StarlingClientTest {
 
   @Test
   void stoppedNodeFailsOnlyRequestsThatNeedIt() throws Exception {
-    String live = "starling.endpoints=" + cluster.endpoints.get(0);
+    final String live = "starling.endpoints=" + cluster.endpoints.get(0);
     runScript(0, "-load", "table=outage starling.w=3");
     assertEquals(Status.OK, openClient("").insert(TABLE, "outage", buildField("a", 1)));
     String deadFirst = "starling.endpoints=%3$s,%1$s".formatted(cluster.endpoints.toArray());
