@@ -17,7 +17,7 @@ import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 import redis.clients.jedis.DefaultJedisClientConfig;
 import redis.clients.jedis.HostAndPort;
-import redis.clients.jedis.JedisSentineled;
+import redis.clients.jedis.RedisSentinelClient;
 
 /** The Java Sentinel clients. The property "library" selects one. See startScriptClient for the arguments and protocol. */
 public class Failover {
@@ -64,7 +64,8 @@ public class Failover {
             config.password(token).ssl(true).sslSocketFactory(tls.getSocketFactory());
         }
         var sentinels = new LinkedHashSet<>(ports.stream().map(port -> new HostAndPort("127.0.0.1", port)).toList());
-        var jedis = new JedisSentineled("mymaster", config.build(), sentinels, config.build());
+        var jedis = RedisSentinelClient.builder().masterName("mymaster").sentinels(sentinels)
+            .clientConfig(config.build()).sentinelClientConfig(config.build()).build();
         return new Client(jedis::incr, pattern -> jedis.keys(pattern).size());
     }
 
