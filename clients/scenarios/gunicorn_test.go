@@ -19,7 +19,7 @@ func checkGunicorn(t *testing.T, node string) {
 	const users, requests = 8, 10
 	socket, address := openSocket(t)
 	startServer(t, socket, "STARLING_ENDPOINT="+node, python, "-m", "gunicorn", "--preload", "--workers=4", "--threads=2",
-		"--bind=fd://3", "--graceful-timeout=1", "--log-level=warning", "--chdir=../python/tests", "webapp")
+		"--bind=fd://3", "--no-control-socket", "--graceful-timeout=1", "--log-level=warning", "--chdir=../python/tests", "webapp")
 	var running sync.WaitGroup
 	for user := range users {
 		running.Go(func() {
