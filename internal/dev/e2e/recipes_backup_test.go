@@ -95,7 +95,7 @@ var backupScenarios = map[string]scenario{
 		r.run("rm -r /backup/shop/packs; mv intact /backup/shop/packs; ! starling backup restore /backup/shop")
 	},
 	"Records": func(r *rehearsal) {
-		requirePrograms(r.t, "python3", "zstd")
+		requirePrograms(r.t, "python3")
 		r.start(1)
 		r.createBackup()
 		r.runRest()
