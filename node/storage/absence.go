@@ -62,7 +62,7 @@ type partitionFilters struct {
 func (ts *trees) filtersOf(partition uint16) *partitionFilters {
 	filters := ts.filters[partition]
 	if filters == nil {
-		filters = &partitionFilters{Filters: keyfilter.NewFilters(int(partition) < ts.emptyBelow, &ts.filterBudget)}
+		filters = &partitionFilters{Filters: keyfilter.NewFilters(ts.isKnownEmpty(partition), &ts.filterBudget)}
 		if ts.filters == nil {
 			ts.filters = make(map[uint16]*partitionFilters)
 		}
@@ -151,8 +151,15 @@ func (ts *trees) filterExcludes(partition uint16, leaf uint8, hash uint64) bool 
 	if filters := ts.filters[partition]; filters != nil {
 		return !filters.Has(leaf, hash)
 	}
-	return int(partition) < ts.emptyBelow
+	return ts.isKnownEmpty(partition)
 }
+
+// isKnownEmpty reports whether a partition without filters has no records.
+//
+// It must not be inlined. If Go 1.27.5 on amd64 has to repeat this comparison after a call, it keeps only 16 bits of emptyBelow.
+//
+//go:noinline
+func (ts *trees) isKnownEmpty(partition uint16) bool { return int(partition) < ts.emptyBelow }
 
 // mayHaveItems reports whether a local item's collection may be stored, or be in the batch. It does not read the disk.
 func (r *round) mayHaveItems(item kv.Slot) bool {

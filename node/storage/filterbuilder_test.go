@@ -71,6 +71,15 @@ func TestFiltersAfterAStart(t *testing.T) {
 	})
 }
 
+// A new store needs no scan to rule out absent keys.
+func TestFiltersOfNewStore(t *testing.T) {
+	s := open(t, memory.New(), options(2))
+	mustSubmit(t, s, slot("value"), false, put(minter(), []byte("x"), replaceAll))
+	if kinds, err := s.KindsOf(slot("value"), []kv.ItemKind{kv.ItemSet, kv.ItemReceipt}); err != nil || len(kinds) > 0 {
+		t.Errorf("the key may have the collections %v: %v", kinds, err)
+	}
+}
+
 // verifiedEngine rules out losses, as an intact disk does. Otherwise each false positive of a write would rebuild its filter.
 type verifiedEngine struct{ engine.Engine }
 
