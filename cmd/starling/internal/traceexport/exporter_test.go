@@ -248,7 +248,7 @@ func TestVariablesAreHonoredOrReported(t *testing.T) {
 		{"EXPORTER_OTLP_PROTOCOL=http/json", true, "sends http/protobuf"},
 		{"EXPORTER_OTLP_HEADERS=secret", true, "parse headers"},
 		{"EXPORTER_OTLP_CERTIFICATE=missing.pem", true, "missing.pem"},
-		{"RESOURCE_ATTRIBUTES=team", true, "team"},
+		{"RESOURCE_ATTRIBUTES=team", true, "partial resource"},
 		{"TRACES_SAMPLER=xray", false, "xray"},
 		{"TRACES_SAMPLER=traceidratio TRACES_SAMPLER_ARG=NaN", false, "from 0 to 1"},
 		{"BSP_MAX_QUEUE_SIZE=-1", false, "QUEUE_SIZE"},

@@ -108,7 +108,7 @@ type endpointFilter struct{ logr.LogSink }
 
 // Error implements [logr.LogSink].
 func (f endpointFilter) Error(err error, message string, details ...any) {
-	if _, isAboutURL := errors.AsType[*url.Error](err); !isAboutURL {
+	if message != "parse url" {
 		f.LogSink.Error(err, message, details...)
 	}
 }
