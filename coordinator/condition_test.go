@@ -79,7 +79,7 @@ func TestDeleteIfMatchAny(t *testing.T) {
 	runWorld(t, 5, func(w *world) {
 		done := w.nodes[0].mustPut(putOf("a"))
 		p := withCondition(Put{Key: key, Tombstone: true}, Condition{IfMatchAny: true})
-		w.checkError(w.nodes[1].putError(p), kv.CodeContextRequired, kv.NotApplied, "context", "tag")
+		w.checkError(w.nodes[1].putError(p), kv.CodeContextRequired, kv.NotApplied, "context", "overwrite")
 		p.Token = done.Token
 		w.nodes[2].mustPut(p)
 		w.nodes[3].checkRead()

@@ -21,7 +21,11 @@ func TestExactlyTheSharedSettingsAreCompared(t *testing.T) {
 		setSettings(&s, "n1", schema.Settings{Shared: setting.Values{d.Name: ""}})
 		setSettings(&s, "n2", schema.Settings{Shared: setting.Values{d.Name: "1"}})
 		first := Examine(s, now)[0]
-		if warns := d.Risk != "" && strings.HasSuffix(first.Text, d.Name+" is unset on n1 and 1 on n2"); warns != (d.Scope == setting.Shared) {
+		warns := d.Risk != "" && strings.HasSuffix(first.Text, d.Name+" is unset on n1 and 1 on n2")
+		if d.Name == "redis-mode" { // only release 0.8 leaves it unset, and the upgrade makes that standalone
+			warns = strings.HasSuffix(first.Text, "redis-mode is 1 on n2 and standalone on n1")
+		}
+		if warns != (d.Scope == setting.Shared) {
 			t.Errorf("%s is %s: %v", d.Name, d.Scope, first)
 		}
 	}

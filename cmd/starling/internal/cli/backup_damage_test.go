@@ -110,11 +110,11 @@ func TestPruneKeepsLastIntactBackup(t *testing.T) {
 			if after := cluster.listFiles("backups/*"); !slices.Equal(after, before) {
 				t.Errorf("the dry run has changed %v to %v", before, after)
 			}
-			r := cluster.runOffline(t, "prune", "--keep=1")
-			_, kept, _ := strings.Cut(r.out, "kept ")
-			kept, _, _ = strings.Cut(kept, ",")
+			expectOutcome(t, cluster.runOffline(t, "prune", "--keep=1"), 0, "removed 1 backup")
 			cluster.expectStates(t, "complete", "damaged")
-			expectOutcome(t, cluster.runOffline(t, "get", "orders/k", "--at="+kept), 0, "old")
+			var kept []createdBackup
+			cluster.check(json.Unmarshal([]byte(cluster.runOffline(t, "list", "-o", "json").out), &kept))
+			expectOutcome(t, cluster.runOffline(t, "get", "orders/k", "--at="+kept[0].ID), 0, "old")
 
 			cluster.createBackup()
 			expectOutcome(t, cluster.runOffline(t, "prune", "--keep=1"), 0, "removed 2 backups")

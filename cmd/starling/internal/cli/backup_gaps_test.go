@@ -56,7 +56,7 @@ func TestBackupReportsGaps(t *testing.T) {
 	expectOutcome(t, c.try("backup", "create", c.repository), 1, advice)
 	expectOutcome(t, c.try("backup", "create", c.repository, "--require-complete"), 1, advice)
 	expectOutcome(t, c.try("doctor"), 1, "0 lost, 2 unread")
-	expectOutcome(t, starling(t, "", "backup", "prune", c.repository, "--keep=1"), 0, "kept "+complete.ID+",")
+	expectOutcome(t, starling(t, "", "backup", "prune", c.repository, "--keep=1"), 0, "removed 1 backup")
 	expectOutcome(t, starling(t, "", "backup", "list", c.repository), 0, "incomplete: 2 unread partitions")
 	expectOutcome(t, starling(t, "", "backup", "verify", c.repository), 1, advice)
 	expectOutcome(t, starling(t, "", "backup", "get", c.repository, "users/ann"), 1, "is incomplete")
