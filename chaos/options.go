@@ -111,10 +111,7 @@ func (o *Options) nodeFlags() []string {
 
 // redisFlags returns the flags that make a node serve the run's Redis databases.
 func redisFlags(address string) []string {
-	return []string{
-		"--redis=" + address, "--redis-buckets=" + strings.Join(redisBuckets, ","),
-		fmt.Sprintf("--redis-n=%d", replicas), "--redis-r=quorum", "--redis-w=quorum", "--redis-durability=sync",
-	}
+	return []string{"--redis=" + address, "--redis-buckets=" + strings.Join(redisBuckets, ","), "--redis-durability=sync"}
 }
 
 var shellSafeWord = regexp.MustCompile(`^[\w=,.:/+@-]+$`)

@@ -318,20 +318,20 @@ func (c *mixedClient) sendBatch(ctx context.Context, db int) error {
 		p = c.dbs[db].TxPipeline()
 	}
 	want := map[*redis.Cmd]string{
-		p.Do(ctx, "INCR", key("count")):                                           n,
-		p.Do(ctx, "SET", key("value"), n, "EX", 1000):                             "OK",
-		p.Do(ctx, "GET", key("value")):                                            n,
-		p.Do(ctx, "SADD", key("set"), n):                                          "1",
-		p.Do(ctx, "SCARD", key("set")):                                            n,
-		p.Do(ctx, "HINCRBY", key("hash"), "count", 1):                             n,
-		p.Do(ctx, "HSET", key("hash"), "a"+n, n, "b"+n, n):                        "2",
-		p.Do(ctx, "ZADD", key("jobs"), n, n):                                      "1",
-		p.Do(ctx, "ZREM", key("jobs"), n):                                         "1",
-		p.Do(ctx, "SETNX", key("lock"), n):                                        "1",
-		p.Do(ctx, "DEL", key("lock")):                                             "1",
-		p.Do(ctx, "EVAL", "return redis.call('INCR', KEYS[1])", 1, key("script")): n,
+		p.Do(ctx, "INCR", key("count")):                    n,
+		p.Do(ctx, "SET", key("value"), n, "EX", 1000):      "OK",
+		p.Do(ctx, "GET", key("value")):                     n,
+		p.Do(ctx, "SADD", key("set"), n):                   "1",
+		p.Do(ctx, "SCARD", key("set")):                     n,
+		p.Do(ctx, "HINCRBY", key("hash"), "count", 1):      n,
+		p.Do(ctx, "HSET", key("hash"), "a"+n, n, "b"+n, n): "2",
+		p.Do(ctx, "ZADD", key("jobs"), n, n):               "1",
+		p.Do(ctx, "ZREM", key("jobs"), n):                  "1",
 	}
 	if db == taggedDB {
+		want[p.Do(ctx, "SETNX", key("lock"), n)] = "1"
+		want[p.Do(ctx, "DEL", key("lock"))] = "1"
+		want[p.Do(ctx, "EVAL", "return redis.call('INCR', KEYS[1])", 1, key("script"))] = n
 		want[p.Do(ctx, "MGET", key("count"), key("value"))] = fmt.Sprint([]string{n, n})
 	}
 	if _, err := p.Exec(ctx); err != nil {

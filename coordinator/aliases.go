@@ -63,12 +63,10 @@ type (
 	Presence = message.Presence
 	// Procedure is a request to run code, such as a Redis script, atomically on a key.
 	Procedure = message.Procedure
-	// ReadSet records the data that a [Procedure], such as a script, has read, to detect concurrent changes.
+	// ReadSet describes the state of a key on which the writes of a [Procedure] depend.
 	ReadSet = message.ReadSet
 	// Snapshot checks that several reads see one version of a key.
 	Snapshot = message.Snapshot
-	// ItemRead holds the timestamp that a collection item had when a [Procedure], such as a script, read it.
-	ItemRead = message.ItemRead
 )
 
 // Reads and their results.
@@ -168,7 +166,6 @@ const (
 	MaxStepBytes        = home.MaxStepBytes
 	MaxRange            = message.MaxRange
 	MaxList             = message.MaxList
-	MaxItemReads        = message.MaxItemReads
 	MaxTimeout          = message.MaxTimeout
 	MinTTL              = message.MinTTL
 	MaxTTL              = message.MaxTTL

@@ -86,8 +86,6 @@ func (b *stubCluster) Names(context.Context, kv.NodeID, message.ListRequest) (me
 	return message.ListReply{}, nil
 }
 
-func (b *stubCluster) Lease(context.Context, kv.NodeID, message.LeaseRequest) error { return nil }
-
 func (b *stubCluster) Run(_ context.Context, _ kv.NodeID, _ message.RunRequest, done func([]byte, error)) {
 	done(nil, nil)
 }

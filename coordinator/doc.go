@@ -10,7 +10,6 @@
 //   - internal/list lists keys.
 //   - internal/write gives a write its version, commits it locally and replicates it.
 //   - internal/procedure defines the transaction in which a script runs.
-//   - internal/lease runs scripts in buckets that are not linearizable.
 //   - internal/home implements linearizable buckets, and runs Redis scripts and transactions. In such a
 //     bucket, one replica orders the writes of each key. It is the key's leader, which the code calls its home.
 //

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// This file implements collection items, key leases and procedures (scripts) for the nodes of the in-memory
+// This file implements collection items and procedures (scripts) for the nodes of the in-memory
 // test cluster.
 
 func (n *node) storeRecord(slot kv.Slot, r kv.Record, blobs []kv.Blob) {
@@ -156,20 +156,6 @@ func (n *node) storeAtomically(req message.StoreRequest) error {
 		}
 	}
 	return nil
-}
-
-func (n *node) Lease(ctx context.Context, to kv.NodeID, req message.LeaseRequest) error {
-	req = recode(n.world.t, req, message.DecodeLeaseRequest)
-	taken, err := roundTrip(ctx, n, to, "lease", func(_ context.Context, peer *node) (bool, error) {
-		if err := peer.checkFence(req.Fence); err != nil {
-			return false, err
-		}
-		return peer.leases.Handle(req, time.Now()) != nil, nil
-	})
-	if taken {
-		return message.ErrLeased
-	}
-	return err
 }
 
 func (n *node) Run(ctx context.Context, to kv.NodeID, req message.RunRequest, done func([]byte, error)) {

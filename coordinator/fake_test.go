@@ -59,7 +59,6 @@ type node struct {
 	blobs      map[blobAt][]byte
 	reap       map[uint16]uint64 // the number of the latest tombstone garbage collection, by partition
 	epochs     map[uint16]uint64 // in linearizable buckets, the newest leader's term number, by partition
-	leases     message.LeaseTable
 	fault      nodeFault
 	faultSince time.Time      // when fault was set
 	msgCounts  map[string]int // the number of received messages, by kind

@@ -216,7 +216,7 @@ func addFieldPerRun(w *world) (stored func() int) {
 		if _, err := tx.Open(ctx); err != nil {
 			return nil, err
 		}
-		return tx.Replies[0], tx.Mutate(ctx, []Op{set(field(strconv.Itoa(runs)), "v")}, ReadSet{Stamps: []kv.HLC{0}})
+		return tx.Replies[0], tx.Mutate(ctx, []Op{set(field(strconv.Itoa(runs)), "v")}, ReadSet{})
 	}
 	return func() int {
 		fields := make(map[string]bool)
@@ -233,32 +233,33 @@ func addFieldPerRun(w *world) (stored func() int) {
 	}
 }
 
-// A script runs while its bucket is still leaderless, and only one replica has the record of that run. The
+// A node of release 0.8 runs a script while its bucket is still leaderless, and only one replica has the record of that run. The
 // bucket then becomes linearizable, and a duplicate of the request reaches the new leader. The leader must
 // not run the script again, even if it has written the key since. The duplicate can be a retry, or the
 // original request arriving late.
 func TestProcedureUnderLeaseIsNotRepeatedAtHome(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
-		mode    message.RunMode
 		isRetry bool
 		fault   nodeFault
 	}{
-		{"a retry", message.RunUnderLease, true, nodeFault{slow: 20 * time.Millisecond}},
-		{"a retry while the replica is down", message.RunUnderLease, true, nodeFault{refused: true}},
-		{"a late first attempt", message.RunUnderLease, false, nodeFault{slow: 20 * time.Millisecond}},
+		{"a retry", true, nodeFault{slow: 20 * time.Millisecond}},
+		{"a retry while the replica is down", true, nodeFault{refused: true}},
+		{"a late first attempt", false, nodeFault{slow: 20 * time.Millisecond}},
 	} {
 		runWorld(t, 3, func(w *world) {
 			owners, stored := w.owners(cart), addFieldPerRun(w)
+			req := newLeaseRun(w)
+			req.Retry.MayHaveRun = tt.isRetry
+			receipt := cart.Of(kv.ItemReceipt, "program").Receipt(req.Procedure.ID)
+			ran := Put{Options: Options{N: 3, W: All}, Key: cart, Ops: []Op{set(field("0"), "v"), set(Item{Kind: receipt.Kind, Name: receipt.Item}, "")}}
 			pl, err := quorum.NewPlan(owners[0].View(), cart, 3)
+			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+			defer cancel()
+			if err == nil {
+				_, err = owners[2].writer.Coordinate(ctx, pl, message.ForwardRequest{Put: ran, Fresh: true})
+			}
 			if err != nil {
-				t.Fatal(err)
-			}
-			req := message.RunRequest{
-				Fence: message.FenceOf(pl), Retry: &message.RetryInfo{MayHaveRun: tt.isRetry, NoRedirect: true}, Mode: tt.mode,
-				Procedure: Procedure{Options: Options{N: 3, Timeout: time.Second}, Key: cart, ID: w.writeID()},
-			}
-			if _, err := runFirstAttempt(owners[2], req.Procedure); err != nil {
 				t.Fatal(err)
 			}
 			w.turnHomesOn()
@@ -276,22 +277,18 @@ func TestProcedureUnderLeaseIsNotRepeatedAtHome(t *testing.T) {
 }
 
 // A bucket has just become linearizable. A script is delayed on its way to the leader, so the sending node
-// retries at replicas that still believe that the bucket is leaderless. The script must run once, whether or
-// not the sending node knows of the switch.
+// retries at a replica that still believes that the bucket is leaderless. The script must run once.
 func TestDelayedProcedureRunsOnce(t *testing.T) {
-	for _, senderLacksHomes := range []bool{false, true} {
-		runWorld(t, 3, func(w *world) {
-			owners, stored := w.owners(cart), addFieldPerRun(w)
-			owners[1].lacksHomes, owners[2].lacksHomes = true, senderLacksHomes
-			w.turnHomesOn()
-			owners[0].setFault(nodeFault{slow: 1200 * time.Millisecond})
-			_, err := owners[2].Coordinator.Run(context.Background(), Procedure{Key: cart})
-			w.sleep(5 * time.Second)
-			if err != nil || stored() != 1 {
-				t.Errorf("the sender lacks homes: %v; got %v, and the procedure ran %d times", senderLacksHomes, err, stored())
-			}
-		})
-	}
+	runWorld(t, 3, func(w *world) {
+		owners, stored := w.owners(cart), addFieldPerRun(w)
+		owners[1].lacksHomes = true
+		w.turnHomesOn()
+		owners[0].setFault(nodeFault{slow: 1200 * time.Millisecond})
+		_, err := owners[2].Coordinator.Run(context.Background(), Procedure{Key: cart})
+		if w.sleep(5 * time.Second); err != nil || stored() != 1 {
+			t.Errorf("got %v, and the procedure ran %d times", err, stored())
+		}
+	})
 }
 
 // A bucket has just become linearizable, and the leader does not reply. A node that knows of the switch must
@@ -305,31 +302,6 @@ func TestProcedureFailsOverAfterTurningHomesOn(t *testing.T) {
 		_, err := owners[2].Coordinator.Run(context.Background(), Procedure{Key: cart})
 		if w.sleep(5 * time.Second); err != nil || stored() != 1 {
 			t.Errorf("got %v, and the procedure ran %d times", err, stored())
-		}
-	})
-}
-
-// A script that ran before its bucket was made linearizable is not run again when it is retried afterwards.
-func TestProcedureRetriedAcrossTurningHomesOn(t *testing.T) {
-	runWorld(t, 3, func(w *world) {
-		runs := 0
-		w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
-			runs++
-			tx.Replies = [][]byte{[]byte("done")}
-			if _, err := tx.Open(ctx); err != nil {
-				return nil, err
-			}
-			return tx.Replies[0], tx.Mutate(ctx, []Op{set(Item{}, "v")}, ReadSet{Stamps: []kv.HLC{0}})
-		}
-		home, procedure := w.owners(cart)[0], Procedure{Key: cart, ID: w.writeID()}
-		if _, err := runFirstAttempt(home, procedure); err != nil {
-			t.Fatal(err)
-		}
-		synctest.Wait()
-		w.hasHomes, w.switched = true, home.pool.Clock.Now()
-		_, err := home.Coordinator.Run(context.Background(), procedure)
-		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown || runs != 1 {
-			t.Errorf("the retry returned %v, and the procedure ran %d times", err, runs)
 		}
 	})
 }

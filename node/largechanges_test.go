@@ -114,8 +114,11 @@ func TestChangeAtTransactionLimit(t *testing.T) {
 	if _, err := n.BucketAdmin().Put(t.Context(), "homes", bucket.Change{Policy: bucket.LWW, Home: true}); err != nil {
 		t.Fatal(err)
 	}
-	port.R, port.W, port.Buckets = coordinator.All, coordinator.One, []string{"plain"} // too low for a database with homes
+	port.Buckets = []string{"plain"}
 	withoutHomes := startRedisPortsWithTimeout(t, 30*time.Second, port, port, port)[0]
+	if _, err := withoutHomes.BucketAdmin().Put(t.Context(), "plain", bucket.Change{Policy: bucket.LWW}); err != nil {
+		t.Fatal(err)
+	}
 	for _, keyBytes := range []int{5, kv.MaxKeyBytes} {
 		for _, kind := range []string{"set", "hash", "zset", "increments"} {
 			t.Logf("checking %s with a key of %d bytes", kind, keyBytes)

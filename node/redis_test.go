@@ -455,15 +455,3 @@ func TestPartlyAppliedCommand(t *testing.T) {
 		}
 	}
 }
-
-// A database's bucket records redis-n, so that the HTTP API and the tools that use it find all keys.
-func TestRedisBucketRecordsItsN(t *testing.T) {
-	t.Parallel()
-	cfg := testConfig(t, 0, 1, nil)
-	cfg.Redis = redisport.Settings{Listen: "127.0.0.1:0", N: 1}
-	n := startNode(t, cfg)
-	waitReady(t, n)
-	if got := runRedis(t, n, "SET k v"); got != "+OK" || bucketAt(n, "redis-0~one").N != 1 {
-		t.Errorf("SET returned %s, and the bucket is %+v", got, bucketAt(n, "redis-0~one"))
-	}
-}

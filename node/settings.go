@@ -33,8 +33,9 @@ func (c Config) listSharedSettings() setting.Values {
 		isAsync := s.Durability == coordinator.DurabilityAsync || (c.Async && s.Durability != coordinator.DurabilitySync)
 		maps.Copy(values, setting.Values{
 			"redis-mode": string(s.Mode), "redis-buckets": strings.Join(s.ListNamedBuckets(), ","), "redis-sentinel-name": s.SentinelName,
-			"redis-n": strconv.Itoa(cmp.Or(s.N, c.Defaults.N)), "redis-r": cmp.Or(s.R, r).String(), "redis-w": cmp.Or(s.W, w).String(),
 			"redis-durability": formatDurability(isAsync),
+			// Release 0.8 has this setting. It refuses a database without homes if most nodes report another value, or none.
+			"redis-n": strconv.Itoa(c.Defaults.N),
 		})
 	}
 	return values

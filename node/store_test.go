@@ -102,17 +102,17 @@ func damageLogs(t *testing.T, dir string) {
 	}
 }
 
-// A node refuses another default-n or redis-n until every bucket that has records and depends on it sets its own n.
+// A node refuses another default-n, or the redis-n of release 0.8, until every bucket that has records and depends on it sets its own n.
 func TestReplicationFactorChange(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t, 0, 1, nil)
 	cfg.Redis.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
-	restart := func(defaultN, redisN int) error {
+	restart := func(defaultN int) error {
 		if err := n.Close(); err != nil {
 			t.Fatal(err)
 		}
-		cfg.Defaults.N, cfg.Redis.N = defaultN, redisN
+		cfg.Defaults.N = defaultN
 		started, err := Start(t.Context(), cfg, zap.NewNop())
 		if err == nil {
 			n = started
@@ -121,7 +121,7 @@ func TestReplicationFactorChange(t *testing.T) {
 		}
 		return err
 	}
-	if err := restart(1, 0); err != nil {
+	if err := restart(1); err != nil {
 		t.Fatal("a node without data refused the change:", err)
 	}
 	for _, request := range []string{"PUT /kv/carts/ann", "PUT /kv/emptied/bob", "DELETE /kv/emptied/bob"} {
@@ -134,26 +134,25 @@ func TestReplicationFactorChange(t *testing.T) {
 		t.Fatal(err)
 	}
 	runRedis(t, n, "SET k v")
-	for _, tt := range []struct {
-		defaultN, redisN int
-		listed, fix      string
-	}{
-		{3, 1, "carts --n 1, emptied --n 1, redis-0 --n 1", "carts"},
-		{1, 3, "redis-0 --n 1", "redis-0"},
-		{3, 0, "emptied --n 1", "emptied"},
+	for _, tt := range []struct{ listed, fix string }{
+		{"carts --n 1, emptied --n 1, redis-0 --n 1", "carts"}, {"emptied --n 1, redis-0 --n 1", "emptied"}, {"redis-0 --n 1", "redis-0"},
 	} {
-		err := restart(tt.defaultN, tt.redisN)
+		err := restart(3)
 		if _, ok := errors.AsType[*ConfigError](err); !ok || !strings.HasSuffix(err.Error(), "these: "+tt.listed) {
-			t.Fatalf("default-n=%d, redis-n=%d: got %v, want a configuration error that lists %s", tt.defaultN, tt.redisN, err, tt.listed)
+			t.Fatalf("got %v, want a configuration error that lists %s", err, tt.listed)
 		}
-		if err := restart(1, 0); err != nil {
+		if err := restart(1); err != nil {
 			t.Fatal(err)
+		}
+		err = n.checkNoBucketChanges(replicationFactors{Default: 1, Redis: 5}, cfg.resolveFactors())
+		if text := fmt.Sprint(err); !strings.Contains(text, "redis-n no longer exists") || !strings.HasSuffix(text, "these: redis-0 --n 5") {
+			t.Errorf("after release 0.8 with redis-n=5: %v", err)
 		}
 		if _, err := n.PutBucket(t.Context(), tt.fix, bucket.Change{Properties: bucket.Properties{N: 1}, KeepPolicy: true}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := restart(3, 5); err != nil {
+	if err := restart(3); err != nil {
 		t.Fatal(err)
 	}
 	res, value := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/carts/ann", nil, nil), runRedis(t, n, "GET k")

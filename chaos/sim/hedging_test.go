@@ -240,26 +240,6 @@ func TestOrderedWritesOutlastStall(t *testing.T) {
 	}
 }
 
-// TestScriptOutlastsStall stalls all disks, and runs a script shortly before they recover.
-func TestScriptOutlastsStall(t *testing.T) {
-	playOverwriteScene(t, bucket.LWW, func(s *overwriteScene) {
-		s.must(s.runCopyField())
-		s.wait(stepGap)
-		for _, m := range s.replicas {
-			s.occupyStore(m, 400*time.Millisecond)
-		}
-		s.wait(250 * time.Millisecond)
-		s.must(s.runCopyField())
-	})
-}
-
-func (s *overwriteScene) runCopyField() error {
-	return s.callCoordinator(s.replicas[0], func(ctx context.Context, c *coordinator.Coordinator) error {
-		_, err := c.Run(ctx, coordinator.Procedure{Key: s.subject, Body: []byte{0}}) // see copyField
-		return err
-	})
-}
-
 // TestLostLockIsWithdrawnAfterStall lets a set-if-absent write learn that it has lost while its own commit is stalled.
 func TestLostLockIsWithdrawnAfterStall(t *testing.T) {
 	lock := func(holder string) coordinator.Put {

@@ -7,13 +7,11 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/chaos/sim/random"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/txn"
-	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/chunklist"
 	"github.com/starling-kv/starling/kv"
@@ -26,10 +24,8 @@ type procedureRunner struct{}
 // Run implements [coordinator.Runner].
 func (procedureRunner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) ([][]byte, error) {
 	do := takeNumber
-	if body := bodies[0]; string(body) == string(plan.ChangeList) {
+	if string(bodies[0]) == string(plan.ChangeList) {
 		do = changeList
-	} else if len(body) > 0 {
-		do = func(ctx context.Context, t *coordinator.Txn) ([]byte, error) { return copyField(ctx, t, body[0] == 1) }
 	}
 	answer, err := do(ctx, t)
 	return [][]byte{answer}, err
@@ -46,15 +42,11 @@ func takeNumber(ctx context.Context, t *coordinator.Txn) ([]byte, error) {
 	last, _ := strconv.Atoi(string(own.Data))
 	number := strconv.AppendInt(nil, int64(last)+1, 10)
 	t.Replies = [][]byte{number}
-	return number, t.Mutate(ctx, []coordinator.Op{{Verb: coordinator.VerbSet, Value: number}},
-		coordinator.ReadSet{Expiry: got.Own.ValueEnd(), Stamps: []kv.HLC{own.Stamp}})
+	return number, t.Mutate(ctx, []coordinator.Op{{Verb: coordinator.VerbSet, Value: number}}, coordinator.ReadSet{Expiry: got.Own.ValueEnd()})
 }
 
 func (a *attempt) buildProcedureRequest() func(*coordinator.Coordinator) result {
 	p := coordinator.Procedure{Options: a.op.Options(), Key: a.put.Key}
-	if a.op.Kind == plan.CopyField {
-		p.Body = wire.AppendBool(nil, a.op.Large)
-	}
 	if a.op.Kind == plan.ChangeList {
 		p.Body = []byte(plan.ChangeList)
 	}
@@ -63,55 +55,6 @@ func (a *attempt) buildProcedureRequest() func(*coordinator.Coordinator) result 
 		res.procedure, res.err = string(got), err
 		return res
 	}
-}
-
-// copyField implements [plan.CopyField], which copies one hash field to another. If listing is true, it reads
-// the field by listing the whole hash. The reply contains the value that was read, and the time just before
-// the transaction commits.
-func copyField(ctx context.Context, t *coordinator.Txn, listing bool) ([]byte, error) {
-	d := txn.New(t, t.Key, t.Clock)
-	look := coordinator.Query{Key: t.Key, Items: []coordinator.Item{hashField(0)}}
-	if listing {
-		look.Items, look.Ranges = nil, []coordinator.Range{{Kind: kv.ItemHash, Limit: plan.HashFields + 1}}
-	}
-	got, err := d.Query(ctx, look)
-	if err != nil {
-		return nil, err
-	}
-	if listing {
-		got.Items = got.Pages[0].Items
-	}
-	read := "none"
-	for _, i := range got.Items {
-		if i.Exists && i.Name == hashField(0).Name {
-			read = string(i.Data)
-		}
-	}
-	to := coordinator.Item{Kind: kv.ItemHash, Name: "copy"}
-	op := coordinator.Op{Verb: coordinator.VerbSet, Item: to, Value: []byte(read)}
-	if _, err = d.Mutate(ctx, coordinator.Mutation{Key: t.Key, Ops: []coordinator.Op{op}}); err != nil {
-		return nil, err
-	}
-	answer := fmt.Appendf(nil, "%d %s", time.Now().UnixNano(), read)
-	t.Replies = [][]byte{answer}
-	return answer, d.Commit(ctx)
-}
-
-// acceptCopy parses and checks the reply of [copyField].
-func (a *attempt) acceptCopy(answer string) {
-	w, r := a.client.w, a.op
-	var at int64
-	var read string
-	if _, err := fmt.Sscan(answer, &at, &read); err != nil {
-		w.violatef("reads", "#%d returned the malformed reply %q", r.ID, answer)
-		return
-	}
-	id, err := plan.IDOfValue([]byte(read))
-	if err != nil {
-		id = -1
-	}
-	w.sched.Tracef("#%d has read #%d", r.ID, id)
-	w.violations = append(w.violations, w.history.CheckCopy(r, id, time.Unix(0, at).Sub(w.sched.Start))...)
 }
 
 // elementBytes is the size of a list element. It is chosen so that a chunk of the list holds three elements.

@@ -28,7 +28,7 @@ type recoveryScene struct {
 	length               int // of the key's value
 }
 
-func playRecoveryScene(t *testing.T, loss plan.FaultKind, hasHomes bool, play func(*recoveryScene)) {
+func playRecoveryScene(t *testing.T, loss plan.FaultKind, play func(*recoveryScene)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(plan.Plan{Nodes: 5, Keys: 1})
@@ -39,7 +39,7 @@ func playRecoveryScene(t *testing.T, loss plan.FaultKind, hasHomes bool, play fu
 		replicas, _ := w.splitByOwnership(s.key)
 		s.first, s.second, s.third = replicas[0], replicas[1], replicas[2]
 		s.runStep("bucket", func(ctx context.Context) error {
-			_, err := s.first.process.PutBucket(ctx, s.key.Bucket, bucket.Change{Policy: bucket.LWW, Home: hasHomes})
+			_, err := s.first.process.PutBucket(ctx, s.key.Bucket, bucket.Change{Policy: bucket.LWW, Home: true})
 			return err
 		})
 		w.wait(3 * time.Second)
@@ -88,7 +88,7 @@ func (s *recoveryScene) countTerms() (terms uint64) {
 // The second replica stays the home until the first is in sync, whichever node receives the requests.
 func TestRecoveringHomeLeavesItsSuccessorAlone(t *testing.T) {
 	for _, loss := range []plan.FaultKind{plan.Wipe, plan.Rollback} {
-		playRecoveryScene(t, loss, true, func(s *recoveryScene) {
+		playRecoveryScene(t, loss, func(s *recoveryScene) {
 			for _, m := range s.w.machines {
 				s.appendAt(m)
 				s.runStep("read and write at "+m.name, func(ctx context.Context) error {
@@ -109,20 +109,6 @@ func TestRecoveringHomeLeavesItsSuccessorAlone(t *testing.T) {
 			}
 		})
 	}
-}
-
-// A recovering replica cannot store a procedure's changes, so it must not make the procedure wait for a lease.
-func TestRecoveringReplicaTakesNoLease(t *testing.T) {
-	playRecoveryScene(t, plan.Wipe, false, func(s *recoveryScene) {
-		// The first replica refuses leases, as it does right after a restart. The other two would grant one.
-		taken := message.LeaseRequest{Fence: message.Fence{Digest: s.w.view.Digest()}, Key: s.key, ID: 1, Holder: 1}
-		if err := s.first.process.Replica().Lease(taken); err != nil {
-			s.t.Fatal(err)
-		}
-		for _, m := range s.w.machines {
-			s.appendAt(m)
-		}
-	})
 }
 
 // A returning home compares only as many recent items of a collection as it needs to find those that it has missed.

@@ -76,7 +76,6 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 	for seed, why := range map[uint64]string{
 		9002874:          "read: replies from before and after a garbage collection showed a value beside its replacement",
 		12001905:         "sim: a query showed both attempts at an increment while the node with the first receipt was down",
-		1798416307000029: "coordinator: a retried script read its own change, which a repair had copied without the receipt",
 		1798417228001462: "sim: a rollback was detected late, so the only copy of a newer write waited in quarantine",
 		1798420650000099: "sim: the only node that knew of a replaced data directory was wiped",
 		1798421873000014: "watch: a scan skipped a damaged record, and its repair was dropped as a duplicate",
@@ -103,10 +102,8 @@ func TestWatchedRegressionSeeds(t *testing.T) {
 		1799083650500995: "rebalance: only the leader passed on a withdrawal, which does not count from an absent member",
 		1799086564000566: "home: one replica knew a newer term, and refused forever the read of all replicas that receipts need",
 		1799097447500953: "rebalance: the removal of the only node that was to stay was refused with a remedy that could not work",
-		1799097735013014: "sim: a procedure's old number was restored from quarantine, as a sibling",
 		1799136655007420: "recovery: a node that had only dropped a record took no checkpoint, so its rollback undid a delete",
 		1799136655506372: "sim: a vector clock was compacted, and a disk rolled back, before the next checkpoint",
-		1799140093001633: "lease: a late request displaced its process's next lease, and its release let a second procedure run",
 	} {
 		p := plan.Draw(seed, plan.Config{Watched: true})
 		p.Seed += delayOffsets[seed]

@@ -18,7 +18,7 @@ import (
 
 func (a *attempt) buildTypedRequest() func(*coordinator.Coordinator) result {
 	r, key := a.op, a.put.Key
-	if r.Kind == plan.TakeNumber || r.Kind == plan.CopyField || r.Kind == plan.ChangeList {
+	if r.Kind == plan.TakeNumber || r.Kind == plan.ChangeList {
 		return a.buildProcedureRequest()
 	}
 	if r.Kind == plan.Query {
@@ -85,10 +85,6 @@ func (a *attempt) acceptTyped(res result) {
 	w, r := a.client.w, a.op
 	if r.Kind == plan.Query {
 		w.checkQueryResult(r, res.query)
-		return
-	}
-	if r.Kind == plan.CopyField {
-		a.acceptCopy(res.procedure)
 		return
 	}
 	if res.procedure == tornList {

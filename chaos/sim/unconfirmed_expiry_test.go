@@ -1,7 +1,6 @@
 package sim
 
 import (
-	"bytes"
 	"context"
 	"testing"
 	"time"
@@ -69,23 +68,6 @@ func TestTTLAfterUnconfirmedExpiry(t *testing.T) {
 			})
 		}
 	}
-}
-
-// A script finds no field once the TTL of a value that followed an unconfirmed expiry has run out.
-func TestScriptAfterUnconfirmedExpiry(t *testing.T) {
-	playRenewalScene(t, bucket.Change{Policy: bucket.LWW}, func(s *renewalScene) {
-		s.expireUnconfirmed(time.Second)
-		s.putSloppily(renewalTTL)
-		s.must(s.mutate(0, quorum.All, coordinator.Op{Verb: coordinator.VerbSet, Item: hashField(0), Value: []byte("expired")}))
-		s.wait(renewalTTL)
-		s.must(s.callCoordinator(s.replicas[0], func(ctx context.Context, c *coordinator.Coordinator) error {
-			reply, err := c.Run(ctx, coordinator.Procedure{Key: s.subject, Body: []byte{0}}) // see copyField
-			if bytes.Contains(reply, []byte("expired")) {
-				s.t.Error("the script has read an expired field")
-			}
-			return err
-		}))
-	})
 }
 
 // The write that finally confirms an expiry must not extend it to the TTL of a later value, because that value has a sibling.

@@ -34,7 +34,7 @@ func (r Runner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) (r
 	if !isBatch(bodies[0]) && r.Next != nil {
 		return r.Next.Run(ctx, t, bodies)
 	}
-	if !isBatch(bodies[0]) || !t.AtHome() {
+	if !isBatch(bodies[0]) {
 		return nil, message.BadRequest("this node cannot run the procedure")
 	}
 	c := commit{txn: t}

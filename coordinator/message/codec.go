@@ -416,22 +416,6 @@ func ReadFence(rd *wire.Reader) Fence {
 }
 
 // Append appends the encoding of r.
-func (r LeaseRequest) Append(dst []byte) []byte {
-	dst = appendHeader(dst, r.Fence, r.Key)
-	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, r.ID), r.Holder)
-	return wire.AppendBool(dst, r.Release)
-}
-
-// DecodeLeaseRequest reads what [LeaseRequest.Append] writes.
-func DecodeLeaseRequest(b []byte) (LeaseRequest, error) {
-	rd := wire.NewReader(b)
-	var r LeaseRequest
-	r.Fence, r.Key = readHeader(rd)
-	r.ID, r.Holder, r.Release = rd.Uint64(), rd.Uint64(), rd.Bool()
-	return r, rd.FinishExtensible("lease request")
-}
-
-// Append appends the encoding of r.
 func (r RunRequest) Append(dst []byte) []byte {
 	dst = appendHeader(dst, r.Fence, r.Procedure.Key)
 	dst = appendOptions(binary.BigEndian.AppendUint64(dst, uint64(r.Clock)), r.Procedure.Options)

@@ -52,7 +52,6 @@ func goldenCases() map[string]goldenCase {
 			Fence: fence, Clock: 99, Retry: &retry, Procedure: Procedure{Options: options, Key: key, Body: []byte("body"), ID: id},
 			Mode: RunAtHome,
 		}, DecodeRunRequest),
-		"lease-request": newGoldenCase(LeaseRequest{Fence: fence, Key: key, ID: 11, Holder: 12, Release: true}, DecodeLeaseRequest),
 		"list-request": newGoldenCase(ListRequest{
 			Fence: fence, Bucket: "carts", Prefix: "a", After: "ab", N: 3, Limit: 500, At: 99, LastWriteWins: true,
 		}, DecodeListRequest),

@@ -39,7 +39,6 @@ func FuzzItemsAndHomes(f *testing.F) {
 		wiretest.Message(DecodeListRequest, ListRequest{Bucket: "b", N: 3, Limit: 9, Detail: DetailItems}),
 		wiretest.Message(DecodeListRequest, ListRequest{Bucket: "b", Prefix: "p", N: 3, Limit: 9, ConfirmAbsence: true}),
 		wiretest.Message(DecodeListReply, ListReply{Names: []NameState{{Name: "a"}, {Name: "b", Size: 30, Record: "record", Reap: 2}}}),
-		wiretest.Message(DecodeLeaseRequest, LeaseRequest{Key: key, ID: 1, Holder: 2}),
 		wiretest.Message(DecodeRunRequest, RunRequest{
 			Procedure: Procedure{Key: key, Options: forward.Put.Options, Body: []byte("body"), ID: done.WriteID}, Retry: retry,
 			Mode: RunAtHome, Origin: 3,

@@ -1,7 +1,6 @@
 package message
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -79,67 +78,10 @@ func (p Precondition) Check(key kv.Key, wanted kv.ItemKind, kinds []kv.ItemKind)
 // ItemKinds lists the kinds of collections that clients can see.
 var ItemKinds = kv.CollectionKinds()
 
-// ReadSet lists the data that a script or command has read, for optimistic concurrency control. In a bucket
-// that is not linearizable, the script's writes are stored only if that data is unchanged. There are two
-// checks:
-//
-//   - An item that the script read by name, such as one hash field, must still have the same timestamp. This
-//     check is atomic with the writes.
-//   - Any other read, such as a count of fields, is valid if the collection's checksum is unchanged. If the
-//     checksum has changed, the read is repeated and the results are compared.
-//
-// The checks read the replicas after the script has finished, so they detect every write that was
-// acknowledged by then. They may miss a write that is being stored at the same moment.
+// ReadSet describes the state of a key on which the writes of a procedure depend. The procedure holds the key's lock, so
+// only an expiry can change the data that it has read.
 type ReadSet struct {
-	Expiry int64 // the key's expiry time as the script read it
-	// Stamps lets the commit detect concurrent changes to the items that the script writes. Stamps[i] is the
-	// timestamp that the target of the i-th write had when the script read it, or 0 if it did not exist.
-	Stamps []kv.HLC
-	// Reads holds the collection items that the script has read by name but not written, at most
-	// [MaxItemReads].
-	Reads []ItemRead
-	// Kinds lists the collections on which the script ran a query, such as a range or a count. If one of
-	// these collections may have changed since the script began, Recheck is called to repeat the queries.
-	// Recheck returns an error that matches [ErrChanged] if a result differs.
-	Kinds   []kv.ItemKind
-	Recheck func(context.Context) error
-}
-
-// ItemRead holds the timestamp that a collection item had when a script read it, or 0 if the item did not
-// exist.
-type ItemRead struct {
-	Item  Item
-	Stamp kv.HLC
-}
-
-// MaxItemReads is the maximum length of ReadSet.Reads.
-const MaxItemReads = MaxOps
-
-// ItemsRead returns the collection items in s.Reads. It leaves out the entry for the key's own value, which
-// is not an item. s may be nil.
-func (s *ReadSet) ItemsRead() (names []Item) {
-	if s == nil {
-		return nil
-	}
-	for _, r := range s.Reads {
-		if r.Item.Kind != 0 {
-			names = append(names, r.Item)
-		}
-	}
-	return names
-}
-
-// CheckKinds returns nil if the script's queries on the collections in s.Kinds still give the same results.
-// It compares the collections' checksums from the start of the script (before) with the current ones (after).
-// If a checksum differs or is unknown, it calls s.Recheck.
-func (s *ReadSet) CheckKinds(ctx context.Context, before, after []ItemSum) error {
-	for _, kind := range s.Kinds {
-		at := slices.Index(ItemKinds, kind)
-		if at < 0 || at >= len(before) || at >= len(after) || !before[at].Known || before[at] != after[at] {
-			return s.Recheck(ctx)
-		}
-	}
-	return nil
+	Expiry int64 // the key's expiry time as the procedure read it
 }
 
 // ItemSum is a checksum that shows whether one of a key's collections has changed.

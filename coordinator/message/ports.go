@@ -28,9 +28,6 @@ type Replicas interface {
 	Forwarder
 	// Names lists the keys of a bucket that a node holds.
 	Names(ctx context.Context, to kv.NodeID, req ListRequest) (ListReply, error)
-	// Lease asks a node to grant or release a lease, and returns nil on success. The error matches
-	// [ErrLeased] if the node refuses.
-	Lease(ctx context.Context, to kv.NodeID, req LeaseRequest) error
 	Connectivity
 }
 

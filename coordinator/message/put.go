@@ -49,11 +49,8 @@ type Put struct {
 	// Otherwise a mutation's TTL is the bucket's default.
 	RenewsKey bool
 
-	// ReadSet is set if Ops are the writes of a script. It lists the data that the script has read, so that
-	// the write can fail if that data has changed. Only the coordinator sets ReadSet and InitialSums, and
-	// neither is sent over the network.
-	ReadSet     *ReadSet
-	InitialSums []ItemSum // checksums of the key's collections when the script began, to detect changes
+	// ReadSet is set if Ops are the writes of a procedure at the key's home. It is not sent over the network.
+	ReadSet *ReadSet
 }
 
 // Condition is a precondition on the values of a key. The coordinating replica checks it after it has merged

@@ -246,14 +246,11 @@ type DepositRequest struct {
 	Reply []byte
 }
 
-// RunMode says whether the sender of a [Procedure] knew that the bucket is linearizable. A procedure runs at
-// the key's leader replica (home) if the bucket is linearizable, and otherwise under a lease on the key. All
-// retries carry the same RunMode, so that a procedure cannot run both ways while its bucket is being made
-// linearizable.
+// RunMode says whether the sender of a [Procedure] knew that the bucket is linearizable. All retries carry the same RunMode.
 type RunMode uint8
 
 // The values of RunMode are sent between nodes.
 const (
-	RunUnderLease RunMode = 1 // the sender believed that the bucket is leaderless, so a replica may run the script under a lease
-	RunAtHome     RunMode = 2 // the sender knew that the bucket is linearizable; only the key's leader replica may run the procedure
+	RunUnderLease RunMode = 1 // sent only by release 0.8, whose replicas run a procedure in a bucket without homes under a lease
+	RunAtHome     RunMode = 2 // only the key's home may run the procedure
 )

@@ -30,7 +30,6 @@ type Source interface {
 	CountScores(ctx context.Context, q kv.Scores) (uint64, error)
 	Count(ctx context.Context, kind kv.ItemKind) (uint64, error)
 	Mutate(ctx context.Context, ops []kv.Op, readSet coordinator.ReadSet) error
-	Confirm(ctx context.Context, readSet coordinator.ReadSet) error
 }
 
 // WriteBuffer is the private view that an atomic command or script has of one key: the stored records with
@@ -51,7 +50,7 @@ type WriteBuffer struct {
 	storedValue []byte                                // the result of loadValue, once a command has needed it
 
 	// expiryChanged records that the key's expiry was changed at least once. Redis WATCH must notice that
-	// even if a later write restores the old expiry. It is set only in linearizable buckets.
+	// even if a later write restores the old expiry.
 	expiryChanged bool
 
 	mayCut   bool // see [coordinator.KeyState.MayCut]
@@ -63,17 +62,13 @@ type WriteBuffer struct {
 	journal       []*undoEntry // the undo log since the last [WriteBuffer.Savepoint]
 	savedExpiryOp kv.Op        // the value of expiryOp at the last savepoint
 
-	usedOpenState bool // the script has used the key's value or types, which were loaded when the key was opened
-	reads         int  // the number of reads from the source, not counting Source.Open
-	dependencies  []dependency
-	prefix        changedPrefix // sorted set members that the script has already changed, so that queries need not reread them
+	prefix changedPrefix // sorted set members that the script has already changed, so that queries need not reread them
 }
 
 // item is the buffered state of the key's value, or of one member or field of its collections. Its records
 // exclude expired versions.
 type item struct {
 	stored, current kv.Record
-	listed          bool  // the item was read as part of a range, not by name
 	op              kv.Op // the operation that the commit will send; its Verb is 0 if the item is unchanged
 
 	collection *collection // the collection that holds the item; nil for the key's value
@@ -104,19 +99,10 @@ func (i *item) toEntry(name string) coordinator.Entry {
 	return s
 }
 
-// storedStamp returns the timestamp that the item had before the buffered writes, or 0 if it did not exist.
-func (i *item) storedStamp() kv.HLC {
-	if !i.existed() {
-		return 0
-	}
-	return i.stored.LatestStamp()
-}
-
 // collection holds the buffered state of one of a key's collections, such as its set or its hash.
 type collection struct {
 	kind     kv.ItemKind
 	existed  bool             // the collection had items before the buffered writes
-	tracked  bool             // the commit will check that the collection is still empty, or still non-empty
 	known    map[string]*item // the items that were read or changed, by name
 	complete bool             // whether every stored item of the collection has been loaded into c.known
 	// tails is used to rebuild long item names, which are stored truncated. It maps a truncated name to the
@@ -200,7 +186,7 @@ func (buf *WriteBuffer) open(ctx context.Context, key kv.Key) error {
 	buf.mayCut, buf.siblings = got.MayCut, got.Siblings
 	buf.loadValue = got.LoadValue
 	buf.author = kv.Author{
-		Stamp: got.Now, Session: math.MaxUint64, Mint: func() vclock.Actor { return 1 }, TTL: got.TTL, Home: got.AtHome,
+		Stamp: got.Now, Session: math.MaxUint64, Mint: func() vclock.Actor { return 1 }, TTL: got.TTL, Home: true,
 	}
 	buf.author.MarksTTL = got.MarksTTL
 	buf.author.Over = got.Own.Over(buf.author.Stamp)
@@ -209,9 +195,6 @@ func (buf *WriteBuffer) open(ctx context.Context, key kv.Key) error {
 	for _, kind := range itemKinds {
 		existed := slices.Contains(got.Kinds, kind)
 		buf.kinds[kind] = collection{kind: kind, existed: existed, complete: !existed, known: map[string]*item{}}
-	}
-	for at, r := range got.Items {
-		buf.addStored(at, r, false)
 	}
 	return nil
 }
@@ -225,7 +208,6 @@ func (buf *WriteBuffer) loadItem(ctx context.Context, at kv.Item) (*item, error)
 		return nil, err
 	}
 	if at.Kind == 0 {
-		buf.usedOpenState = true
 		return &buf.own, nil
 	}
 	return buf.kinds[at.Kind].known[at.Name], nil
@@ -243,13 +225,12 @@ func (buf *WriteBuffer) loadItems(ctx context.Context, items []kv.Item) error {
 		}
 		c := &buf.kinds[i.Kind]
 		if _, known := c.known[i.Name]; !known && c.complete {
-			c.known[i.Name] = &item{listed: c.existed, collection: c}
+			c.known[i.Name] = &item{collection: c}
 		} else if !known {
 			missing = append(missing, i)
 		}
 	}
 	for chunk := range slices.Chunk(missing, coordinator.MaxOps) {
-		buf.reads++
 		got, err := buf.source.Items(ctx, chunk)
 		if err != nil {
 			return err
@@ -269,7 +250,7 @@ func (buf *WriteBuffer) addStored(at kv.Item, r kv.Record, listed bool) {
 	}
 	if c.known[at.Name] == nil {
 		r = buf.author.Lives(at, r)
-		i := &item{stored: r, current: r, listed: listed, collection: c}
+		i := &item{stored: r, current: r, collection: c}
 		c.known[at.Name] = i
 		i.adjustCounts(1)
 	}
@@ -290,11 +271,10 @@ func (buf *WriteBuffer) hasItems(ctx context.Context, kind kv.ItemKind) (bool, e
 	if c.visible > 0 {
 		return true, nil
 	}
-	buf.dependOnExistence(c)
 	if c.complete || !c.existed || c.removed == 0 {
 		return c.existed && !c.complete, nil
 	}
-	n, err := buf.readCount(ctx, kind)
+	n, err := buf.source.Count(ctx, kind)
 	return n > uint64(c.removed), err
 }
 
@@ -333,57 +313,41 @@ func (buf *WriteBuffer) Pending() (ops, size int) {
 	return ops, size
 }
 
-// Commit stores all buffered writes atomically. The error matches [coordinator.ErrChanged] if another client
-// has changed data that was read through the buffer.
+// Commit stores all buffered writes atomically.
 func (buf *WriteBuffer) Commit(ctx context.Context) error {
 	if !buf.opened {
 		return nil
 	}
 	ops, readSet := buf.collectOps()
-	buf.completeReadSet(&readSet)
-	if len(ops) > 0 {
-		return buf.source.Mutate(ctx, ops, readSet)
-	}
-	if buf.reads == 0 || buf.reads == 1 && !buf.usedOpenState { // a single read is a consistent snapshot, and needs no validation
+	if len(ops) == 0 {
 		return nil
 	}
-	return buf.source.Confirm(ctx, readSet)
+	return buf.source.Mutate(ctx, ops, readSet)
 }
 
-// collectOps converts the buffered writes to operations. For each operation, readSet holds the timestamp that
-// the item had when it was read. The commit compares these timestamps to detect conflicts.
+// collectOps converts the buffered writes to operations.
 func (buf *WriteBuffer) collectOps() (ops []kv.Op, readSet coordinator.ReadSet) {
 	readSet.Expiry = buf.own.stored.ValueEnd()
 	for _, kind := range itemKinds {
 		ops = slices.Grow(ops, buf.kinds[kind].changed)
 	}
-	add := func(i *item, op kv.Op) {
-		ops, readSet.Stamps = append(ops, op), append(readSet.Stamps, i.storedStamp())
-	}
 	if buf.isCut {
-		add(&buf.own, kv.Op{Verb: message.VerbCut})
+		ops = append(ops, kv.Op{Verb: message.VerbCut})
 	}
 	for _, kind := range itemKinds {
 		known := buf.kinds[kind].known
 		for _, name := range slices.Sorted(maps.Keys(known)) {
 			if i := known[name]; !i.isUnchanged() {
-				add(i, i.op)
+				ops = append(ops, i.op)
 			}
 		}
 	}
 	if !buf.own.isUnchanged() {
-		add(&buf.own, buf.own.op)
+		ops = append(ops, buf.own.op)
 	}
 	isChanged := buf.own.current.End() != buf.own.stored.End() || buf.own.current.ValueEnd() != readSet.Expiry
 	if buf.expiryOp.Verb != 0 && (buf.own.op.Verb != 0 || isChanged || buf.author.TTL != 0 || buf.expiryChanged) {
-		add(&buf.own, buf.expiryOp)
-	}
-	// Clear the set-if-absent flag if there are several operations. A flagged operation is rolled back if it
-	// loses a race, but the other operations are not, so the commit would not be atomic.
-	if len(ops) > 1 {
-		for i := range ops {
-			ops[i].Exclusive = false
-		}
+		ops = append(ops, buf.expiryOp)
 	}
 	return ops, readSet
 }

@@ -21,14 +21,11 @@ var key = kv.Key{Bucket: "redis-0", Name: "a"}
 
 // fakeSource is a [Source] that stores one key in memory, as a single server would.
 type fakeSource struct {
-	records         map[kv.Item]kv.Record
-	clock           *kv.Clock
-	ttl             time.Duration
-	home            bool
-	commits         int
-	itemReads       int
-	readsLeft       int    // the number of reads that may still happen before concurrentWrite is called
-	concurrentWrite func() // simulates a write by another client
+	records   map[kv.Item]kv.Record
+	clock     *kv.Clock
+	ttl       time.Duration
+	commits   int
+	itemReads int
 }
 
 // noon is the fixed time of every fakeSource. All expiry times in the tests are later.
@@ -55,16 +52,8 @@ func (c *fakeSource) visibleNames(kind kv.ItemKind) (names []string) {
 	return names
 }
 
-// countRead is called before each read. It triggers the concurrent write when that is due.
-func (c *fakeSource) countRead() {
-	if c.readsLeft--; c.readsLeft == 0 {
-		c.concurrentWrite()
-	}
-}
-
 func (c *fakeSource) Open(context.Context) (got coordinator.KeyState, err error) {
-	c.countRead()
-	got.Own, got.TTL, got.AtHome = c.records[kv.Item{}], c.ttl, c.home
+	got.Own, got.TTL = c.records[kv.Item{}], c.ttl
 	for _, kind := range itemKinds {
 		if len(c.visibleNames(kind)) > 0 {
 			got.Kinds = append(got.Kinds, kind)
@@ -74,7 +63,6 @@ func (c *fakeSource) Open(context.Context) (got coordinator.KeyState, err error)
 }
 
 func (c *fakeSource) Items(_ context.Context, items []kv.Item) (got []kv.Record, err error) {
-	c.countRead()
 	c.itemReads++
 	for _, i := range items {
 		got = append(got, c.records[i])
@@ -83,7 +71,6 @@ func (c *fakeSource) Items(_ context.Context, items []kv.Item) (got []kv.Record,
 }
 
 func (c *fakeSource) Range(_ context.Context, r coordinator.Range) (p coordinator.Page, err error) {
-	c.countRead()
 	c.itemReads++
 	for _, name := range c.visibleNames(r.Kind) {
 		if name < r.From || r.To != "" && name >= r.To {
@@ -99,7 +86,6 @@ func (c *fakeSource) Range(_ context.Context, r coordinator.Range) (p coordinato
 }
 
 func (c *fakeSource) ByScore(_ context.Context, q kv.Scores) (found []coordinator.ScoredMember, more bool, err error) {
-	c.countRead()
 	for _, name := range c.visibleNames(kv.ItemZSet) {
 		score, err := kv.ParseNumber(string(c.entryOf(kv.Item{Kind: kv.ItemZSet, Name: name}).Data))
 		if err != nil {
@@ -123,37 +109,16 @@ func (c *fakeSource) CountScores(ctx context.Context, q kv.Scores) (uint64, erro
 }
 
 func (c *fakeSource) Count(_ context.Context, kind kv.ItemKind) (uint64, error) {
-	c.countRead()
 	return uint64(len(c.visibleNames(kind))), nil
 }
 
-func (c *fakeSource) Confirm(ctx context.Context, readSet coordinator.ReadSet) error {
-	c.countRead()
-	changed := func(r coordinator.ItemRead) bool { return c.entryOf(r.Item).Stamp != r.Stamp }
-	if readSet.Expiry != c.records[kv.Item{}].End() || slices.ContainsFunc(readSet.Reads, changed) {
-		return coordinator.ErrChanged
-	}
-	if len(readSet.Kinds) > 0 {
-		return readSet.Recheck(ctx)
-	}
-	return nil
-}
-
-func (c *fakeSource) Mutate(ctx context.Context, ops []kv.Op, readSet coordinator.ReadSet) error {
+func (c *fakeSource) Mutate(_ context.Context, ops []kv.Op, _ coordinator.ReadSet) error {
 	c.commits++
-	if err := c.Confirm(ctx, readSet); err != nil {
-		return err
-	}
-	for i, op := range ops {
-		if c.entryOf(op.Item).Stamp != readSet.Stamps[i] {
-			return fmt.Errorf("%w: %v has stamp %d, not %d", coordinator.ErrChanged, op.Item, c.entryOf(op.Item).Stamp, readSet.Stamps[i])
-		}
-	}
 	return c.applyOps(ops...)
 }
 
 func (c *fakeSource) applyOps(ops ...kv.Op) error {
-	by := kv.Author{Stamp: c.clock.Stamp(), Mint: func() vclock.Actor { return 7 }, TTL: c.ttl, Home: c.home}
+	by := kv.Author{Stamp: c.clock.Stamp(), Mint: func() vclock.Actor { return 7 }, TTL: c.ttl, Home: true}
 	for i := range ops {
 		next, _, err := by.Apply(key, &ops[i], c.records[ops[i].Item])
 		if err != nil {
@@ -265,8 +230,6 @@ func drawCall(t *rapid.T) call {
 func TestBufferedOpsMatchSeparateCommits(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		separate, buffered := newFakeSource(), newFakeSource()
-		separate.home = rapid.Bool().Draw(t, "home")
-		buffered.home = separate.home
 		for range rapid.IntRange(1, 3).Draw(t, "procedures") {
 			buf, commits := buffered.newBuffer(), buffered.commits
 			for range rapid.IntRange(1, 15).Draw(t, "steps") {
@@ -332,124 +295,6 @@ func TestBucketTTL(t *testing.T) {
 			t.Errorf("%s: the key expires at %d, want %d, %v", name, c.records[kv.Item{}].End(), want, err)
 		}
 	}
-}
-
-// If another client writes during a transaction, the commit must either fail with ErrChanged, or have the
-// same result as if that write had come first.
-func TestConcurrentWriteIsSerialized(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
-		concurrent, serial := newFakeSource(), newFakeSource()
-		both := func(step call) {
-			for _, c := range []*fakeSource{concurrent, serial} {
-				buf := c.newBuffer()
-				_ = step(buf)
-				if err := buf.Commit(context.Background()); err != nil {
-					t.Fatal(err)
-				}
-			}
-		}
-		for range rapid.IntRange(0, 4).Draw(t, "before") {
-			both(drawCall(t))
-		}
-		steps := make([]call, rapid.IntRange(1, 4).Draw(t, "steps"))
-		for i := range steps {
-			steps[i] = drawCall(t)
-		}
-		other := drawCall(t)
-		concurrent.readsLeft = rapid.IntRange(1, 8).Draw(t, "reads")
-		concurrent.concurrentWrite = func() {
-			buf := concurrent.newBuffer()
-			_ = other(buf)
-			if err := buf.Commit(context.Background()); err != nil {
-				t.Fatal(err)
-			}
-		}
-		buf := concurrent.newBuffer()
-		results := make([]string, len(steps))
-		for i, step := range steps {
-			results[i] = step(buf)
-		}
-		if concurrent.readsLeft > 0 { // the concurrent write has not happened
-			return
-		}
-		err := buf.Commit(context.Background())
-		if errors.Is(err, coordinator.ErrChanged) {
-			return
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
-		first := serial.newBuffer()
-		_ = other(first)
-		if err := first.Commit(context.Background()); err != nil {
-			t.Fatal(err)
-		}
-		buf = serial.newBuffer()
-		for i, step := range steps {
-			if got := step(buf); got != results[i] {
-				t.Fatalf("operation %d returned\n%s\nbut after the concurrent write it returns\n%s", i, results[i], got)
-			}
-		}
-		if err := buf.Commit(context.Background()); err != nil {
-			t.Fatal(err)
-		}
-		if got, want := concurrent.dump(), serial.dump(); got != want {
-			t.Fatalf("the procedure leaves\n%s\nbut after the concurrent write it leaves\n%s", got, want)
-		}
-	})
-}
-
-// The commit must fail if another client has written a hash field that the transaction read, whether by name,
-// in a range or by counting. A write to any other field must not make it fail.
-func TestReadSetDetectsConflicts(t *testing.T) {
-	field := func(name string) kv.Item { return kv.Item{Kind: kv.ItemHash, Name: name} }
-	write := func(t *testing.T, buf *WriteBuffer, name, value string) {
-		t.Helper()
-		op := kv.Op{Verb: kv.VerbSet, Item: field(name), Value: []byte(value)}
-		if _, err := buf.Mutate(t.Context(), coordinator.Mutation{Key: key, Ops: []kv.Op{op}}); err != nil {
-			t.Fatal(err)
-		}
-	}
-	for name, tt := range map[string]struct {
-		read  func(*WriteBuffer) error
-		other string // the field that another client writes
-		again bool
-	}{
-		"a field":         {func(buf *WriteBuffer) error { return runQuery(buf, coordinator.Query{Items: []kv.Item{field("a")}}) }, "a", true},
-		"a missing field": {func(buf *WriteBuffer) error { return runQuery(buf, coordinator.Query{Items: []kv.Item{field("c")}}) }, "c", true},
-		"another field":   {func(buf *WriteBuffer) error { return runQuery(buf, coordinator.Query{Items: []kv.Item{field("a")}}) }, "c", false},
-		"all fields": {func(buf *WriteBuffer) error {
-			return runQuery(buf, coordinator.Query{Ranges: []coordinator.Range{{Kind: kv.ItemHash, Limit: 10}}})
-		}, "c", true},
-		"the number": {func(buf *WriteBuffer) error {
-			_, err := buf.Count(t.Context(), coordinator.Options{}, key, kv.ItemHash)
-			return err
-		}, "c", true},
-	} {
-		c := newFakeSource()
-		if err := c.applyOps(kv.Op{Verb: kv.VerbSet, Item: field("a"), Value: []byte("1")}); err != nil {
-			t.Fatal(err)
-		}
-		buf := c.newBuffer()
-		if err := tt.read(buf); err != nil {
-			t.Fatal(err)
-		}
-		other := c.newBuffer()
-		write(t, other, tt.other, "2")
-		if err := other.Commit(t.Context()); err != nil {
-			t.Fatal(err)
-		}
-		write(t, buf, "b", "3")
-		if err := buf.Commit(t.Context()); errors.Is(err, coordinator.ErrChanged) != tt.again {
-			t.Errorf("%s: %v", name, err)
-		}
-	}
-}
-
-func runQuery(buf *WriteBuffer, l coordinator.Query) error {
-	l.Key = key
-	_, err := buf.Query(context.Background(), l)
-	return err
 }
 
 func TestOtherKeysAreRefused(t *testing.T) {

@@ -153,10 +153,9 @@ func (buf *WriteBuffer) loadCollections(ctx context.Context, kinds []kv.ItemKind
 // loadCollection reads the rest of a collection into the buffer. It gives up as soon as it can tell that the
 // tombstones of the items would take more than room bytes.
 func (buf *WriteBuffer) loadCollection(ctx context.Context, c *collection, room int) error {
-	buf.dependOnAbsence(c)
 	var loaded uint64
 	for r := (coordinator.Range{Kind: c.kind, Limit: coordinator.MaxRange}); !c.complete; c.complete = r.From == "" {
-		page, err := buf.readPage(ctx, r)
+		page, err := buf.source.Range(ctx, r)
 		if err != nil {
 			return err
 		}
@@ -165,7 +164,7 @@ func (buf *WriteBuffer) loadCollection(ctx context.Context, c *collection, room 
 			room, loaded = room-len(name), loaded+page.Records[n].Bytes()
 		}
 		if r.From == "" && page.More {
-			count, err := buf.readCount(ctx, c.kind)
+			count, err := buf.source.Count(ctx, c.kind)
 			if err != nil {
 				return err
 			}

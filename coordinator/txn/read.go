@@ -22,7 +22,6 @@ func (buf *WriteBuffer) Query(ctx context.Context, q coordinator.Query) (got coo
 		return got, err
 	}
 	got.Expiry, got.KeyExpiry, got.IsExemptFromTTL = buf.own.current.ValueEnd(), buf.own.current.End(), buf.isExemptFromTTL()
-	buf.usedOpenState = buf.usedOpenState || len(q.Items)+len(q.Ranges) == 0
 	for _, at := range q.Items {
 		i, err := buf.loadItem(ctx, at)
 		if err != nil {
@@ -70,7 +69,7 @@ func (buf *WriteBuffer) readValue(ctx context.Context, mayOmit bool) (e coordina
 func (buf *WriteBuffer) readRange(ctx context.Context, r coordinator.Range) (out coordinator.EntryPage, err error) {
 	c := &buf.kinds[r.Kind]
 	if !c.complete && c.changed == 0 {
-		page, err := buf.readPage(ctx, r)
+		page, err := buf.source.Range(ctx, r)
 		for n, name := range page.Names {
 			i := item{current: page.Records[n]}
 			out.Items = append(out.Items, i.toEntry(name))
@@ -101,11 +100,10 @@ func (buf *WriteBuffer) readRange(ctx context.Context, r coordinator.Range) (out
 // pickItem serves a range with a random start. It chooses evenly among the stored and the added items, and returns an
 // empty page if a buffered write has removed the chosen one. Taking the next item instead would favor some.
 func (buf *WriteBuffer) pickItem(ctx context.Context, c *collection, r coordinator.Range) (out coordinator.EntryPage, err error) {
-	buf.dependOnAbsence(c)
 	if names := c.listBuffered(); len(names) > 0 {
 		var stored uint64
 		if !c.complete {
-			if stored, err = buf.readCount(ctx, c.kind); err != nil {
+			if stored, err = buf.source.Count(ctx, c.kind); err != nil {
 				return out, err
 			}
 		}
@@ -118,7 +116,7 @@ func (buf *WriteBuffer) pickItem(ctx context.Context, c *collection, r coordinat
 	if c.complete {
 		return out, nil
 	}
-	page, err := buf.readPage(ctx, r)
+	page, err := buf.source.Range(ctx, r)
 	for n, name := range page.Names {
 		picked := &item{current: page.Records[n]}
 		if c.isChanged(name) {
@@ -152,9 +150,8 @@ func (c *collection) listBuffered() []string {
 // loadRangePage loads the first page of a range into the buffer. It returns the sorted names of the visible
 // items in that page, and the name at which the range continues, or "" if it is complete.
 func (buf *WriteBuffer) loadRangePage(ctx context.Context, c *collection, r coordinator.Range) (names []string, rest string, err error) {
-	buf.dependOnAbsence(c)
 	if !c.complete {
-		page, err := buf.readPage(ctx, r)
+		page, err := buf.source.Range(ctx, r)
 		if err != nil {
 			return nil, "", err
 		}
@@ -189,11 +186,10 @@ func (buf *WriteBuffer) Count(ctx context.Context, _ coordinator.Options, key kv
 		return 0, err
 	}
 	c := &buf.kinds[kind]
-	buf.dependOnAbsence(c)
 	if c.complete {
 		return uint64(c.visible), nil
 	}
-	if n, err = buf.readCount(ctx, kind); err != nil {
+	if n, err = buf.source.Count(ctx, kind); err != nil {
 		return 0, err
 	}
 	return n + uint64(c.added) - uint64(c.removed), nil

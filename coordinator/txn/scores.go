@@ -52,7 +52,7 @@ func (buf *WriteBuffer) ByScore(ctx context.Context, q coordinator.ScoreQuery) (
 	}
 	changed := buf.changedMembers()
 	if len(changed) == 0 && !buf.kinds[kv.ItemZSet].complete {
-		return buf.readByScore(ctx, q.Scores)
+		return buf.source.ByScore(ctx, q.Scores)
 	}
 	w, err := buf.readWindow(ctx, q.Scores, len(changed))
 	if err != nil || w.pastEnd {
@@ -83,16 +83,6 @@ func (w *window) mergeChanges(q *kv.Scores, changed []changedMember) {
 	slices.SortFunc(w.members, func(a, b coordinator.ScoredMember) int { return q.Order(placeOf(a), placeOf(b)) })
 }
 
-// readByScore reads stored sorted set members, and records the read so that the commit can check that its
-// result is unchanged.
-func (buf *WriteBuffer) readByScore(ctx context.Context, q kv.Scores) ([]coordinator.ScoredMember, bool, error) {
-	got, err := trackRead(ctx, buf, kv.ItemZSet, func(ctx context.Context) (got scoreResult, err error) {
-		got.found, got.more, err = buf.source.ByScore(ctx, q)
-		return got, err
-	})
-	return got.found, got.more, err
-}
-
 // CountScores returns the number of members of the sorted set in a score range, including the buffered
 // writes.
 func (buf *WriteBuffer) CountScores(ctx context.Context, q coordinator.ScoreQuery) (n uint64, err error) {
@@ -100,7 +90,6 @@ func (buf *WriteBuffer) CountScores(ctx context.Context, q coordinator.ScoreQuer
 		return 0, err
 	}
 	if c := &buf.kinds[kv.ItemZSet]; c.complete {
-		buf.dependOnAbsence(c)
 		for name, i := range c.known {
 			if score, ok := i.current.Score(); ok && q.Holds(kv.Place{Score: score, Name: name}) {
 				n++
@@ -108,11 +97,7 @@ func (buf *WriteBuffer) CountScores(ctx context.Context, q coordinator.ScoreQuer
 		}
 		return n, nil
 	}
-	counted, err := trackRead(ctx, buf, kv.ItemZSet, func(ctx context.Context) (countResult, error) {
-		n, err := buf.source.CountScores(ctx, q.Scores)
-		return countResult(n), err
-	})
-	n = uint64(counted)
+	n, err = buf.source.CountScores(ctx, q.Scores)
 	for _, m := range buf.changedMembers() {
 		if m.existed && q.Holds(m.oldPlace) {
 			n--
@@ -170,7 +155,6 @@ func (c *collection) isChanged(name string) bool {
 func (buf *WriteBuffer) readWindow(ctx context.Context, q kv.Scores, changed int) (w window, err error) {
 	c := &buf.kinds[kv.ItemZSet]
 	if c.complete {
-		buf.dependOnAbsence(c)
 		for name, i := range c.known {
 			if score, ok := i.current.Score(); ok && !c.isChanged(name) && q.Holds(kv.Place{Score: score, Name: name}) {
 				w.members = append(w.members, coordinator.ScoredMember{Name: name, NameTail: c.tails[name], Score: kv.NumberOf(score)})
@@ -189,7 +173,7 @@ func (buf *WriteBuffer) readWindow(ctx context.Context, q kv.Scores, changed int
 	w.skipped, w.midRange, w.more = q.Skip, q.Skip > 0, true
 	for first := true; w.more && len(w.members) < need; first = false {
 		var found []coordinator.ScoredMember
-		if found, w.more, err = buf.readByScore(ctx, q); err != nil || len(found) == 0 {
+		if found, w.more, err = buf.source.ByScore(ctx, q); err != nil || len(found) == 0 {
 			w.pastEnd = first && q.Skip > 0
 			return w, err
 		}

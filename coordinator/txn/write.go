@@ -188,7 +188,7 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 	buf.saveForUndo(it)
 	it.adjustCounts(-1)
 	defer it.adjustCounts(1)
-	if it == &buf.own && buf.author.Home && (next.End() != it.current.End() || next.ValueEnd() != it.current.ValueEnd()) {
+	if it == &buf.own && (next.End() != it.current.End() || next.ValueEnd() != it.current.ValueEnd()) {
 		buf.expiryChanged = true
 	}
 	it.current = next
@@ -205,18 +205,16 @@ func (buf *WriteBuffer) foldOp(it *item, op *kv.Op, done kv.OpDone) {
 	case op.Verb >= kv.VerbExpire:
 		buf.setExpiry(op)
 	case op.Verb != kv.VerbAdd:
-		// The new operation replaces any buffered one, with two adjustments:
-		//
-		//   - Exclusive (set-if-absent) is kept only if no operation was buffered for the item before.
-		//   - At the key's leader, Force is set if the operation removes a value that this transaction created.
-		//     The commit then writes a tombstone, so that Redis WATCH notices that the key was modified.
-		exclusive, force := op.Exclusive && merged.Verb == 0, buf.author.Home && (done.Was || merged.Force)
+		// The new operation replaces any buffered one. Its condition has been checked, and the key is locked. Force is set if the
+		// operation removes a value that this transaction created. The commit then writes a tombstone, so that Redis WATCH notices
+		// that the key was modified.
+		force := done.Was || merged.Force
 		*merged = *op
-		merged.Exclusive, merged.Force = exclusive, force && op.Verb == kv.VerbRemove && !it.existed()
+		merged.Exclusive, merged.Force = false, force && op.Verb == kv.VerbRemove && !it.existed()
 		if it == &buf.own {
 			buf.expiryOp = kv.Op{}
 		}
-	case buf.author.Home && buf.siblings == 0:
+	case buf.siblings == 0:
 		buf.foldSum(it, op, done.Number)
 	case merged.Verb == 0 || merged.Verb == kv.VerbAdd:
 		*merged = kv.Op{Verb: kv.VerbAdd, Item: op.Item, NameTail: op.NameTail, Amount: merged.Amount.Plus(op.Amount)}
@@ -248,11 +246,9 @@ func (buf *WriteBuffer) isExemptFromTTL() bool {
 	return buf.author.TTL != 0 && buf.own.current.Told() != 0 && buf.own.current.ValueEnd() == 0
 }
 
-// isRedundantAdd reports whether op can be skipped because it adds a member that the set already has. That is
-// safe only in a linearizable bucket. In other buckets the add must be stored, so that it wins over a
-// concurrent removal of the member.
+// isRedundantAdd reports whether op can be skipped because it adds a member that the set already has.
 func (buf *WriteBuffer) isRedundantAdd(it *item, op *kv.Op) bool {
-	return op.Verb == kv.VerbSet && op.Item.Kind == kv.ItemSet && buf.author.Home && buf.author.TTL == 0 && !op.Exclusive && it.exists()
+	return op.Verb == kv.VerbSet && op.Item.Kind == kv.ItemSet && buf.author.TTL == 0 && !op.Exclusive && it.exists()
 }
 
 // setExpiry buffers a change of the key's expiry. If a write of the key's value is already buffered, the

@@ -111,8 +111,8 @@ func (c Contents) CheckFits(name string, b *bucket.Entry, now int64) error {
 	if err := b.LinkMode().CheckFeatures(name, c.FindFeatures()); err != nil {
 		return err
 	}
-	if !b.HasHomes && slices.ContainsFunc(c.Items, func(op kv.Op) bool { return kv.IsChunked(op.Item.Kind) }) {
-		return message.BadRequest("lists and streams need a bucket with homes: run starling bucket set %s --home", name)
+	if !b.HasHomes && slices.ContainsFunc(c.Items, isListOrStream) {
+		return newNoHomesError(name)
 	}
 	for _, ops := range [][]kv.Op{c.Values, c.Items} {
 		if _, err := (coordinator.Put{Key: kv.Key{Bucket: name}, Ops: ops}).ApplyBucket(b); err != nil {
@@ -123,6 +123,12 @@ func (c Contents) CheckFits(name string, b *bucket.Entry, now int64) error {
 		return checkSiblings(c.Values, name, b, now)
 	}
 	return nil
+}
+
+func isListOrStream(op kv.Op) bool { return kv.IsChunked(op.Item.Kind) }
+
+func newNoHomesError(bucket string) error {
+	return message.BadRequest("lists and streams need a bucket with homes: run starling bucket set %s --home", bucket)
 }
 
 func checkSiblings(values []kv.Op, name string, b *bucket.Entry, now int64) error {

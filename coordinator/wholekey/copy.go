@@ -91,7 +91,7 @@ func (w Writer) createKey(ctx context.Context, t Target, c Contents) (bool, erro
 	return w.Fill(ctx, t, Part{Contents: c})
 }
 
-// readSource returns the contents of a key. Only a key with collections needs a procedure, which reads them at one point in time.
+// readSource returns the contents of a key. Only a key with collections needs [Procedures.ReadKey].
 func (w Writer) readSource(ctx context.Context, o coordinator.Options, from *Source) (c Contents, err error) {
 	key := from.Key()
 	b, err := w.Store.BucketOf(key)
@@ -105,7 +105,7 @@ func (w Writer) readSource(ctx context.Context, o coordinator.Options, from *Sou
 		c, err = w.readLoneValue(ctx, o, key)
 	}
 	if err == nil && !c.Exists() { // the key may also have got a collection since the listing
-		c, err = w.Procedures.ReadKey(ctx, o, key)
+		c, err = w.chooseProcedures(key).ReadKey(ctx, o, key)
 	}
 	if err != nil || b.Policy() == bucket.LWW {
 		return c, err

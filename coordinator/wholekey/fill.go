@@ -18,7 +18,7 @@ const UnfinishedCopy = "application/x-starling-unfinished-copy"
 
 var unfinishedMark = kv.Op{Verb: kv.VerbSet, ContentType: UnfinishedCopy}
 
-// Procedures accesses a key exclusively, at its home or under a lease.
+// Procedures accesses a key of a linearizable bucket exclusively, at its home.
 type Procedures interface {
 	// ReadKey returns the contents of a key at one point in time, but only its newest value.
 	ReadKey(ctx context.Context, o coordinator.Options, key kv.Key) (Contents, error)
@@ -83,7 +83,7 @@ func (w Writer) Fill(ctx context.Context, t Target, p Part) (wrote bool, err err
 		if !t.AllowsParts && (n < len(ops) || p.IsBegun || p.IsUnfinished) {
 			return false, ErrNeedsParts
 		}
-		if wrote, err := w.Procedures.FillKey(ctx, t.Options, t.Key, slices.Concat(ops[:n], extra), isFirst); !wrote {
+		if wrote, err := w.chooseProcedures(t.Key).FillKey(ctx, t.Options, t.Key, slices.Concat(ops[:n], extra), isFirst); !wrote {
 			return false, err
 		}
 		ops = ops[n:]

@@ -30,9 +30,6 @@ func (r Runner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) ([
 	if !isStep(bodies[0]) {
 		return r.Next.Run(ctx, t, bodies)
 	}
-	if !t.AtHome() {
-		return nil, message.BadRequest("bucket %s has stopped being linearizable: run the command again", t.Key.Bucket)
-	}
 	c := commit{txn: t}
 	var replies [][]byte
 	for i, body := range bodies {

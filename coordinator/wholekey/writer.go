@@ -44,7 +44,7 @@ type homes interface {
 type Writer struct {
 	Store Store
 	Clock *kv.Clock
-	// Procedures serves [Writer.Copy] and [Writer.Fill].
+	// Procedures serves [Writer.Copy] and [Writer.Fill] in linearizable buckets.
 	Procedures Procedures
 	// Throttle is shared by all writers of a node. If it is nil, no page is wide.
 	Throttle *Throttle

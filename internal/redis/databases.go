@@ -3,7 +3,6 @@ package redis
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -14,7 +13,6 @@ import (
 	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/datatypes"
 	"github.com/starling-kv/starling/internal/redis/proto"
-	"github.com/starling-kv/starling/kv"
 )
 
 // bucketOf returns the name of a database's bucket, or the name to create if it has none. The settings may choose
@@ -55,9 +53,7 @@ func (s *Server) checkDatabase(db int) error {
 }
 
 // ensureDatabase creates the bucket of the client's database if it is missing. Without the bucket's settings,
-// commands would not resolve conflicts by last write wins. After a temporary failure it returns the error
-// instead of creating a simpler bucket, because linearizability and atomic multi-key changes are chosen at
-// creation.
+// commands would not resolve conflicts by last write wins.
 func (c *client) ensureDatabase(ctx context.Context) error {
 	s := c.server
 	if err := s.checkDatabase(c.db); err != nil {
@@ -97,8 +93,7 @@ func (c *client) refreshBucket() {
 	c.bucket = name
 }
 
-// ensureBucket creates a bucket unless it exists. The bucket is linearizable if the settings allow that. A
-// bucket with atomic groups of keys must be linearizable.
+// ensureBucket creates a linearizable bucket, unless the bucket exists.
 func (s *Server) ensureBucket(ctx context.Context, name string) error {
 	if e, known := s.Properties.Table().Get(name); known && !e.Deleted {
 		if e.Policy() != bucket.LWW {
@@ -106,38 +101,28 @@ func (s *Server) ensureBucket(ctx context.Context, name string) error {
 		}
 		return nil
 	}
-	made := bucket.Change{Policy: bucket.LWW, Home: s.prefersHomes(name, bucket.Properties{})}
-	if s.N != s.defaults.N {
-		made.N = s.N // exports, copies and changes of n must know where the keys are
+	made := bucket.Change{Policy: bucket.LWW, Home: true, ReapAfter: s.ReapAfter, UnlessRival: s.grouped}
+	if s.defaults.CheckHome(made.Properties) != nil { // default-w is too low for homes
+		made.W = coordinator.Quorum.String()
 	}
-	if kv.Grouped(name) && s.defaults.CheckHome(made.Properties) != nil { // default-w is too low for homes
-		made.W = cmp.Or(s.writeQuorumWithHomes(&bucket.Entry{Properties: made.Properties}), coordinator.Quorum).String()
+	if !cmp.Or(s.defaults.R, coordinator.Quorum).Overlaps(coordinator.Quorum, s.defaults.N) {
+		made.R = coordinator.Quorum.String()
 	}
-	err := s.createBucket(ctx, name, made)
-	// A bad request here means that the default w is too low for a linearizable bucket. Create an ordinary
-	// one.
-	if proto.HasCode(err, kv.CodeBadRequest) && made.Home && !kv.Grouped(name) {
-		made.Home = false
-		err = s.createBucket(ctx, name, made)
-	}
+	_, err := s.Properties.Put(ctx, name, made)
 	return err
 }
 
-// prefersHomes reports whether a new database's bucket should be linearizable, provided that its write quorum allows it.
-func (s Settings) prefersHomes(name string, p bucket.Properties) bool {
-	return kv.Grouped(name) || s.obstacleToHomes(name, p) == ""
+// suggestHomeFlags returns the flags of starling bucket set that make a bucket with the given properties linearizable.
+func (s Settings) suggestHomeFlags(p bucket.Properties) string {
+	if s.defaults.CheckHome(p) != nil {
+		return "--home --w quorum"
+	}
+	return "--home"
 }
 
 // suggestCommand returns the command that gives an existing bucket the properties that Redis clients need.
 func (s Settings) suggestCommand(name string, p bucket.Properties) string {
-	text := "starling bucket set " + name + " --policy lww"
-	switch allowsHomes := s.defaults.CheckHome(p) == nil; {
-	case allowsHomes && s.prefersHomes(name, p):
-		text += " --home"
-	case kv.Grouped(name):
-		text += " --home --w quorum"
-	}
-	return text + " (changing the policy discards siblings)"
+	return "starling bucket set " + name + " --policy lww " + s.suggestHomeFlags(p) + " (changing the policy discards siblings)"
 }
 
 // ListUnusableDatabases describes each database that refuses commands because of its bucket's name or properties, with the remedy.
@@ -160,18 +145,12 @@ func (s Settings) ListUnusableDatabases(t bucket.Table) map[string]string {
 	return problems
 }
 
-// createBucket creates a database's bucket.
-func (s *Server) createBucket(ctx context.Context, name string, c bucket.Change) error {
-	c.ReapAfter, c.UnlessRival = s.ReapAfter, s.grouped
-	_, err := s.Properties.Put(ctx, name, c)
-	return err
-}
-
 // noHomesError returns the error for a feature that needs a linearizable bucket, which the selected database
 // lacks.
 func (c *client) noHomesError(what string) error {
-	return proto.Errorf("%s keys with homes: an admin can enable them permanently for this database with starling bucket set %s --home",
-		what, c.bucket)
+	e, _ := c.server.Properties.Table().Get(c.bucket)
+	return proto.Errorf("%s keys with homes: an admin can enable them permanently for this database with starling bucket set %s %s",
+		what, c.bucket, c.server.suggestHomeFlags(e.Properties))
 }
 
 // lacksHomes reports whether the selected database exists and is not linearizable.
@@ -181,40 +160,18 @@ func (c *client) lacksHomes() bool {
 }
 
 // BucketsWithoutHomes returns the existing database buckets that are not linearizable. It maps each name to
-// the reason why the bucket cannot be made linearizable, or to the empty string if it can.
+// the empty string if --home is enough to make the bucket linearizable, and otherwise to the remedy.
 func (s Settings) BucketsWithoutHomes(t bucket.Table) map[string]string {
 	all := make(map[string]string)
 	for _, name := range s.DatabaseBuckets(t) {
 		if e, exists := t.Get(name); exists && !e.Deleted && !e.HasHomes && !e.IsLinked() {
-			all[name] = s.obstacleToHomes(name, e.Properties)
+			all[name] = ""
+			if s.defaults.CheckHome(e.Properties) != nil {
+				all[name] = fmt.Sprintf("homes need a majority for writes: run starling bucket set %s %s", name, s.suggestHomeFlags(e.Properties))
+			}
 		}
 	}
 	return all
-}
-
-// obstacleToHomes returns the reason why a bucket with the given properties cannot be linearizable, or the
-// empty string if it can.
-func (s Settings) obstacleToHomes(name string, p bucket.Properties) string {
-	if s.N != 0 && s.N != s.defaults.N && p.N == 0 {
-		return fmt.Sprintf("redis-n=%d applies only to the Redis port: first run starling bucket set %s --n %d", s.N, name, s.N)
-	}
-	if p.W == "" {
-		p.W = cmp.Or(s.W, s.defaults.W).String()
-	}
-	err := s.defaults.CheckHome(p)
-	if e, ok := errors.AsType[*kv.Error](err); ok {
-		return e.Message
-	}
-	return ""
-}
-
-// writeQuorumWithHomes returns w for a linearizable bucket: the configured value, raised to a quorum if it is
-// lower.
-func (s Settings) writeQuorumWithHomes(e *bucket.Entry) coordinator.Count {
-	if s.W != (coordinator.Count{}) && s.defaults.CheckHome(bucket.Properties{N: e.N, W: s.W.String()}) != nil {
-		return coordinator.Quorum
-	}
-	return s.W
 }
 
 var flushCommands = []command.Spec{

@@ -29,31 +29,26 @@ func tableWith(t *testing.T, name string, c bucket.Change) bucket.Table {
 	return table
 }
 
-// A bucket's own quorum properties override the Redis port's settings. In a linearizable bucket, the quorums
-// that linearizability requires override both.
+// A database takes its quorums from its bucket. Majorities replace defaults with which a read could miss a write.
 func TestDatabaseOptions(t *testing.T) {
-	two, all, one := quorum.Exactly(2), coordinator.All, coordinator.One
+	two, one := quorum.Exactly(2), coordinator.One
 	majorities := coordinator.Options{R: coordinator.Quorum, W: coordinator.Quorum}
-	wAll, nR := bucket.Properties{W: "all"}, bucket.Properties{N: 3, R: "2"}
 	for name, c := range map[string]struct {
-		settings Settings
-		of       bucket.Change
-		want     coordinator.Options
+		r, w coordinator.Count
+		of   bucket.Properties
+		want coordinator.Options
 	}{
-		"port settings only":          {Settings{N: 5, R: all, W: one}, bucket.Change{}, coordinator.Options{N: 5, R: all, W: one}},
-		"the bucket's w":              {Settings{R: all, W: one}, bucket.Change{Properties: wAll}, coordinator.Options{R: all}},
-		"the bucket's n and r":        {Settings{N: 5, R: all, W: two}, bucket.Change{Properties: nR}, coordinator.Options{W: two}},
-		"r and w too low for its n":   {Settings{R: two, W: two}, bucket.Change{Properties: bucket.Properties{N: 5}}, majorities},
-		"homes":                       {Settings{}, bucket.Change{Home: true}, coordinator.Options{}},
-		"homes with w above a quorum": {Settings{W: all}, bucket.Change{Home: true}, coordinator.Options{W: all}},
-		"homes with w below a quorum": {Settings{R: all, W: one}, bucket.Change{Home: true}, coordinator.Options{R: all, W: coordinator.Quorum}},
+		"defaults that overlap":     {r: coordinator.All, w: one},
+		"defaults that are too low": {r: one, w: one, want: majorities},
+		"the bucket's w":            {one, one, bucket.Properties{W: "all"}, coordinator.Options{R: coordinator.Quorum}},
+		"the bucket's r and w":      {r: one, w: one, of: bucket.Properties{R: "1", W: "1"}},
+		"too low for its n":         {two, two, bucket.Properties{N: 5}, majorities},
 	} {
-		c.settings.Listen, c.settings.Buckets = "127.0.0.1:0", []string{"redis-0"}
-		settings, err := c.settings.WithDefaults(coordinator.Defaults{N: 3})
+		settings, err := Settings{Listen: "127.0.0.1:0"}.WithDefaults(coordinator.Defaults{N: 3, R: c.r, W: c.w})
 		if err != nil {
 			t.Fatal(name, err)
 		}
-		s := New(Options{Settings: settings, Properties: fixedBuckets(tableWith(t, "redis-0", c.of))})
+		s := New(Options{Settings: settings, Properties: fixedBuckets(tableWith(t, "redis-0", bucket.Change{Properties: c.of}))})
 		if got := (&call{server: s, client: &client{bucket: "redis-0"}}).Options(); got != c.want {
 			t.Errorf("%s: %+v, want %+v", name, got, c.want)
 		}
@@ -61,23 +56,19 @@ func TestDatabaseOptions(t *testing.T) {
 }
 
 func TestBucketsWithoutHomes(t *testing.T) {
-	const needsQuorum = "w=1: a bucket with homes must store each write on a majority of all replicas: use w=quorum or all"
-	const needsN = "redis-n=5 applies only to the Redis port: first run starling bucket set redis-0 --n 5"
-	oneWrites := Settings{R: coordinator.All, W: coordinator.One}
+	needsQuorum := map[string]string{"redis-0": "homes need a majority for writes: run starling bucket set redis-0 --home --w quorum"}
 	for name, c := range map[string]struct {
-		settings Settings
+		defaultW coordinator.Count
 		of       bucket.Change
 		want     map[string]string
 	}{
-		"homes are possible":   {Settings{}, bucket.Change{}, map[string]string{"redis-0": ""}},
-		"homes are enabled":    {Settings{}, bucket.Change{Home: true}, map[string]string{}},
-		"w=1":                  {oneWrites, bucket.Change{}, map[string]string{"redis-0": needsQuorum}},
-		"bucket has w=1":       {Settings{}, bucket.Change{Properties: bucket.Properties{W: "1"}}, map[string]string{"redis-0": needsQuorum}},
-		"bucket overrides w=1": {oneWrites, bucket.Change{Properties: bucket.Properties{W: "2"}}, map[string]string{"redis-0": ""}},
-		"port has its own n":   {Settings{N: 5}, bucket.Change{}, map[string]string{"redis-0": needsN}},
+		"homes are possible":   {want: map[string]string{"redis-0": ""}},
+		"homes are enabled":    {of: bucket.Change{Home: true}},
+		"default-w=1":          {defaultW: coordinator.One, want: needsQuorum},
+		"bucket has w=1":       {of: bucket.Change{W: "1"}, want: needsQuorum},
+		"bucket overrides w=1": {coordinator.One, bucket.Change{W: "2"}, map[string]string{"redis-0": ""}},
 	} {
-		c.settings.Listen, c.settings.Buckets = "127.0.0.1:0", []string{"redis-0"}
-		settings, err := c.settings.WithDefaults(coordinator.Defaults{N: 3})
+		settings, err := Settings{Listen: "127.0.0.1:0"}.WithDefaults(coordinator.Defaults{N: 3, W: c.defaultW})
 		if err != nil {
 			t.Fatal(name, err)
 		}
@@ -99,19 +90,21 @@ func (g *memoryBuckets) Put(_ context.Context, name string, c bucket.Change) (_ 
 	return nil, err
 }
 
-// A new database is linearizable even if the cluster's default w is too low for that.
+// A new database is linearizable whatever its bucket's name, even if the cluster's default quorums are too low for that.
 func TestPropertiesOfNewDatabases(t *testing.T) {
-	for w, defaults := range map[string]coordinator.Defaults{"": {N: 3}, "quorum": {N: 3, R: coordinator.All, W: coordinator.One}} {
-		synctest.Test(t, func(t *testing.T) {
-			settings, err := Settings{Listen: "127.0.0.1:0", ReapAfter: time.Minute}.WithDefaults(defaults)
-			if err != nil {
-				t.Fatal(err)
-			}
-			buckets := new(memoryBuckets)
-			err = (&client{server: New(Options{Settings: settings, Properties: buckets})}).ensureDatabase(t.Context())
-			if e, _ := buckets.table.Get("redis-0~one"); err != nil || !e.HasHomes || e.ReapAfter != time.Minute || e.W != w {
-				t.Errorf("%+v, %v, want homes and w=%q", e, err, w)
-			}
-		})
+	for count, defaults := range map[string]coordinator.Defaults{"": {N: 3}, "quorum": {N: 3, R: coordinator.One, W: coordinator.One}} {
+		for name, named := range map[string][]string{"redis-0~one": nil, "plain": {"plain"}} {
+			synctest.Test(t, func(t *testing.T) {
+				settings, err := Settings{Listen: "127.0.0.1:0", Buckets: named, ReapAfter: time.Minute}.WithDefaults(defaults)
+				if err != nil {
+					t.Fatal(err)
+				}
+				buckets := new(memoryBuckets)
+				err = (&client{server: New(Options{Settings: settings, Properties: buckets})}).ensureDatabase(t.Context())
+				if e, _ := buckets.table.Get(name); err != nil || !e.HasHomes || e.ReapAfter != time.Minute || e.R != count || e.W != count {
+					t.Errorf("%+v, %v, want homes, and %q as r and w", e, err, count)
+				}
+			})
+		}
 	}
 }

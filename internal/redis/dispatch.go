@@ -182,9 +182,6 @@ func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 			}
 			return kv.Key{}, errCrossGroup
 		}
-		if c.lacksHomes() {
-			return kv.Key{}, c.noHomesError("atomic changes of several keys need")
-		}
 		homeKey = group
 	}
 	return homeKey, nil
@@ -195,7 +192,7 @@ func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 // even for a single name, because a script may also use keys that it did not list.
 func (c *call) groupHomeKey(names [][]byte) (kv.Key, error) {
 	homeKey, err := c.client.commonHomeKey(names)
-	if group, ok := homeKey.Group(); ok && !c.client.lacksHomes() {
+	if group, ok := homeKey.Group(); ok {
 		homeKey = group
 	}
 	return homeKey, err

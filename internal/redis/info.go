@@ -80,7 +80,7 @@ var serverCommands = []command.Spec{
 	{
 		Name: "wait", Syntax: "numreplicas timeout", Arity: 3, Flags: command.NoScript, Run: onConnection(handleWait),
 		Summary: "Returns how many replicas beyond the first acknowledged the last write.",
-		Differs: "The command does not wait: a write is acknowledged once `redis-w` replicas have stored it.",
+		Differs: "The command does not wait: a write is acknowledged once a write quorum of replicas has stored it.",
 	},
 }
 

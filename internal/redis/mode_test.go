@@ -20,14 +20,13 @@ func TestSettingsThatContradictTheMode(t *testing.T) {
 		"use standalone or cluster": {Mode: "sentinel"},
 		"end in ~slot":              {Mode: ClusterMode, Buckets: []string{"a~one"}},
 		"only database 0":           {Mode: ClusterMode, Buckets: []string{"a~slot", "b~slot"}},
-		"needs linearizable":        {R: coordinator.All, W: coordinator.One},
 		"has no effect":             {Mode: ClusterMode, SentinelName: "jobs"},
 		"without spaces":            {Mode: StandaloneMode, SentinelName: "my jobs"},
 		"remove redis-sentinel":     {Mode: ClusterMode, SentinelListen: ":26379"},
 		"a host and a port":         {Mode: StandaloneMode, SentinelListen: "26379"},
 		"without a port":            {AdvertiseHost: "db:6379"},
 		"clients can reach":         {AdvertiseHost: "[::]"},
-		"<nil>":                     {SentinelName: "jobs", N: 5, R: coordinator.All, W: coordinator.One, Buckets: []string{"a~one", "b"}},
+		"<nil>":                     {SentinelName: "jobs", Buckets: []string{"a~one", "b"}},
 	} {
 		if _, err := completeSettings(s); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%v, want %s", err, want)

@@ -47,9 +47,7 @@ type Settings struct {
 	// Buckets names the bucket of each database, starting with database 0. By default, a new database N gets the bucket
 	// redis-N~one, or redis-0~slot in cluster mode. The suffix determines which keys can change together atomically.
 	Buckets []string
-	// N, R, W and Durability apply to all commands. They default to the cluster's settings.
-	N          int
-	R, W       coordinator.Count
+	// Durability applies to all commands. It defaults to the cluster's setting.
 	Durability coordinator.Durability
 	// Connections is the maximum number of connections. The default is 10000.
 	Connections int
@@ -96,7 +94,7 @@ func (s Settings) WithDefaults(defaults coordinator.Defaults) (Settings, error) 
 		return s, fmt.Errorf("redis address %q: give a host and a port, such as 127.0.0.1:6379", s.Listen)
 	}
 	s.AdvertiseHost = strings.Trim(s.AdvertiseHost, "[]")
-	return s, cmp.Or(s.checkQuorums(), s.checkWriteQuorum(), s.checkMode(), s.checkDiscovery())
+	return s, cmp.Or(s.checkMode(), s.checkDiscovery())
 }
 
 // checkDiscovery validates the addresses by which Sentinel and cluster clients find the node.
@@ -116,39 +114,9 @@ func (s Settings) checkDiscovery() error {
 	return nil
 }
 
-// checkQuorums rejects values of n, r and w with which a read could miss an earlier write.
-func (s Settings) checkQuorums() error {
-	defaults := s.defaults
-	n, r, w := cmp.Or(s.N, defaults.N), cmp.Or(s.R, defaults.R, coordinator.Quorum), cmp.Or(s.W, defaults.W, coordinator.Quorum)
-	p := bucket.Properties{N: n, R: r.String(), W: w.String()}
-	strict, err := defaults.CheckBucket(p)
-	if e, ok := errors.AsType[*kv.Error](err); ok {
-		return fmt.Errorf("redis-n, redis-r, redis-w: %s", e.Message)
-	}
-	if err == nil && !strict {
-		err = fmt.Errorf("redis-r=%v and redis-w=%v with n=%d: a read could miss an earlier write, which Redis clients do not expect: "+
-			"choose r + w > n, such as quorum for both", r, w, n)
-	}
-	return err
-}
-
-// checkWriteQuorum rejects a redis-w that no new database could use. Only a bucket without key groups can do without homes.
-func (s Settings) checkWriteQuorum() error {
-	hasPlainBucket := !s.grouped && slices.ContainsFunc(s.Buckets, func(name string) bool { return !kv.Grouped(name) })
-	if s.W == (coordinator.Count{}) || hasPlainBucket {
-		return nil
-	}
-	if why := s.obstacleToHomes("", bucket.Properties{N: cmp.Or(s.N, s.defaults.N)}); why != "" {
-		return fmt.Errorf("the Redis port needs linearizable databases, which redis-w prevents (%s); "+
-			"for databases without homes, name their buckets in redis-buckets", why)
-	}
-	return nil
-}
-
-// overlapsFor reports whether the port's r and w make every read see earlier writes in a bucket with n replicas.
+// overlapsFor reports whether the cluster's default r and w make every read see earlier writes in a bucket with n replicas.
 func (s Settings) overlapsFor(n int) bool {
-	r, w := cmp.Or(s.R, s.defaults.R, coordinator.Quorum), cmp.Or(s.W, s.defaults.W, coordinator.Quorum)
-	return r.Overlaps(w, n)
+	return cmp.Or(s.defaults.R, coordinator.Quorum).Overlaps(cmp.Or(s.defaults.W, coordinator.Quorum), n)
 }
 
 // Buckets gives access to the cluster's bucket properties. Table does not block, but Put may.

@@ -43,7 +43,6 @@ type Server struct {
 	commandStats monitor.CommandStats
 	keyCounter   monitor.KeyCounter
 
-	options    coordinator.Options // default quorum options of all requests
 	table      *command.Table
 	env        command.Env
 	ids        atomic.Int64 // last client ID that was assigned
@@ -82,8 +81,7 @@ func newServer(o Options, table *command.Table) *Server {
 	o.Tracer, o.Roster = cmp.Or(o.Tracer, new(trace.Tracer)), cmp.Or(o.Roster, roster.NewTracker(roster.Node{}, 0))
 	s := &Server{
 		Options: o, table: table, started: time.Now(), creating: make(chan struct{}, 1),
-		options: coordinator.Options{N: o.N, R: o.R, W: o.W, Durability: o.Durability},
-		conns:   listener.New[*client](o.Log), port: listener.Port{MaxConns: o.Connections, PreAuth: o.TLS.NewPool(o.Connections)},
+		conns: listener.New[*client](o.Log), port: listener.Port{MaxConns: o.Connections, PreAuth: o.TLS.NewPool(o.Connections)},
 		workers: workerpool.New(),
 	}
 	s.base = s.conns.Base

@@ -86,25 +86,20 @@ func (c *call) Reserve(n int) error {
 	return err
 }
 
-// Options returns the quorum options of the Redis port, except for those
-// that the bucket's own properties override. A linearizable bucket has a fixed n and needs at least a quorum
-// for writes.
+// Options returns the options of the command's requests. The quorums are those of the bucket, or else the cluster's defaults. If
+// the defaults would let a read miss a write, which Redis clients do not expect, majorities take their place.
 func (c *call) Options() coordinator.Options {
-	o := c.server.options
-	e, _ := c.server.Properties.Table().Get(c.client.bucket)
-	if e.N != 0 || e.HasHomes {
-		o.N = 0
+	s := c.server
+	o := coordinator.Options{Durability: s.Durability}
+	e, _ := s.Properties.Table().Get(c.client.bucket)
+	if s.overlapsFor(e.NOrDefault(s.defaults.N)) {
+		return o
 	}
-	if e.N != 0 && !c.server.overlapsFor(e.N) { // the port's r and w were validated for another n
-		o.R, o.W = coordinator.Quorum, coordinator.Quorum
+	if e.R == "" {
+		o.R = coordinator.Quorum
 	}
-	if e.R != "" {
-		o.R = coordinator.Count{}
-	}
-	if e.W != "" {
-		o.W = coordinator.Count{}
-	} else if e.HasHomes {
-		o.W = c.server.writeQuorumWithHomes(&e)
+	if e.W == "" {
+		o.W = coordinator.Quorum
 	}
 	return o
 }
@@ -145,9 +140,12 @@ func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err err
 	return err
 }
 
-// RunAtHome runs a command atomically at the key's home, or under a lease if the bucket has no homes, and returns the
-// encoded reply. It also publishes the pub/sub messages that come back with the reply.
+// RunAtHome runs a command atomically at the key's home, and returns the encoded reply. It also publishes the
+// pub/sub messages that come back with the reply.
 func (c *call) RunAtHome(key kv.Key, args ...[]byte) (reply []byte, err error) {
+	if key.Bucket == c.client.bucket && c.client.lacksHomes() {
+		return nil, c.client.noHomesError("this command needs")
+	}
 	if err := c.client.checkOverdraft(); err != nil {
 		return nil, err
 	}

@@ -117,7 +117,7 @@ func (c *call) List(l coordinator.List) (coordinator.ListResult, error) {
 	if err := c.checkAccess(separateRequests); err != nil {
 		return coordinator.ListResult{}, err
 	}
-	l.Options = coordinator.Options{N: c.server.N, R: c.server.R}
+	l.Options = coordinator.Options{R: c.Options().R}
 	return c.detachStore().List(c.Ctx, l)
 }
 

@@ -85,7 +85,7 @@ func (v Values) locateDatabase(other Values, db int, t bucket.Table) string {
 	if name != "" && other["redis-buckets"] == v["redis-buckets"] {
 		name = v.findBucket(db, t) // whatever their modes, both nodes will use the default bucket that is created first
 	}
-	if e, _ := t.Get(name); t.Has(name) && e.N == 0 && !e.HasHomes { // all other buckets ignore redis-n
+	if e, _ := t.Get(name); t.Has(name) && e.N == 0 && !e.HasHomes { // release 0.8 takes the n of such a database from redis-n
 		return name + " with redis-n=" + other["redis-n"]
 	}
 	return name

@@ -51,9 +51,6 @@ var All = append([]Declaration{
 	{Name: redisMode, Scope: Shared, Risk: "Redis clients cannot fail over to every node"},
 	{Name: "redis-buckets", Scope: Shared, Risk: "Redis clients may not find their keys on every node"},
 	{Name: "redis-sentinel-name", Scope: Shared, Risk: "Sentinel clients cannot use every node"},
-	{Name: "redis-n", Scope: Shared, Risk: missedWrites, DefaultsTo: defaultN},
-	{Name: "redis-r", Scope: Shared, Risk: missedWrites, DefaultsTo: "default-r"},
-	{Name: "redis-w", Scope: Shared, Risk: missedWrites, DefaultsTo: "default-w"},
 	{Name: "redis-durability", Scope: Shared, Risk: lostWrites, DefaultsTo: "durability"},
 
 	{Name: "name", Scope: Fixed},

@@ -34,7 +34,7 @@ func CompareWithPrimary(own, primary Values) (flags string, hidesData bool) {
 		switch d.Name {
 		case redisMode, "redis-buckets":
 			hidesData = true
-		case defaultN, "redis-n": // a smaller n is safe, because all replicas of a standby have every record
+		case defaultN: // a smaller n is safe, because all replicas of a standby have every record
 			ownN, _ := strconv.Atoi(have)
 			primaryN, _ := strconv.Atoi(want)
 			hidesData = hidesData || ownN > primaryN

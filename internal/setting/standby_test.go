@@ -8,7 +8,7 @@ import (
 func TestCompareWithPrimary(t *testing.T) {
 	primary := FindMostCommon([]Values{
 		{"default-n": "1", "durability": "sync"},
-		{"default-n": "3", "redis-n": "3", "redis-mode": "standalone", "redis-buckets": ""},
+		{"default-n": "3", "redis-mode": "standalone", "redis-buckets": ""},
 		{"default-n": "3"},
 	})
 	for _, c := range []struct {
@@ -20,7 +20,6 @@ func TestCompareWithPrimary(t *testing.T) {
 		{"default-n=2", "--default-n=3", false},
 		{"durability=async", "--durability=sync", false},
 		{"default-n=5", "--default-n=3", true},
-		{"redis-n=5", "--redis-n=3", true},
 		{"redis-mode=cluster", "--redis-mode=standalone", true},
 		{"redis-mode=", "", false}, // a node of release 0.8
 		{"redis-buckets=other", "--redis-buckets=", true},

@@ -55,7 +55,7 @@ const (
 	methodStoreByHome    transport.Method = 26
 	methodHomeEpochs     transport.Method = 28
 	methodFetchAll       transport.Method = 29
-	methodLease          transport.Method = 30
+	methodLease          transport.Method = 30 // sent only by release 0.8
 	methodRun            transport.Method = 31
 	methodScript         transport.Method = 32
 	methodPublish        transport.Method = 33
@@ -122,7 +122,6 @@ type Replica interface {
 	Value(req message.ValueRequest) ([]byte, error)
 	Store(req message.StoreRequest, done func(error))
 	Names(req message.ListRequest) (message.ListReply, error)
-	Lease(req message.LeaseRequest) error
 }
 
 // Client sends requests to the replicas of a cluster. It reaches other nodes over the transport and calls the

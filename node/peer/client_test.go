@@ -75,8 +75,6 @@ func (s *stub) Match(*message.MatchRequest) (message.MatchReply, error) {
 	return message.MatchReply{}, s.err
 }
 
-func (s *stub) Lease(message.LeaseRequest) error { return s.err }
-
 func (s *stub) Names(req message.ListRequest) (message.ListReply, error) {
 	return message.ListReply{Names: []message.NameState{{Name: req.Prefix + "milk", Digest: 7}}}, s.err
 }
@@ -427,7 +425,7 @@ func TestServerIsBounded(t *testing.T) {
 	})
 }
 
-func TestRunAndLease(t *testing.T) {
+func TestRunAndDeposit(t *testing.T) {
 	withPair(t, func(p *pair) {
 		key := kv.Key{Bucket: "b", Name: "a"}
 		req := message.RunRequest{Procedure: message.Procedure{Key: key, Body: []byte("x"), Options: message.Options{N: 3}}}
@@ -444,14 +442,15 @@ func TestRunAndLease(t *testing.T) {
 		if reference, err := p.client.Deposit(p.ctx, 2, message.DepositRequest{Reply: []byte("job")}); string(reference) != "j" || err != nil {
 			t.Errorf("the deposit returned %q, %v", reference, err)
 		}
-		for _, node := range []kv.NodeID{1, 2} {
-			if err := p.client.Lease(p.ctx, node, message.LeaseRequest{Key: key, ID: 1}); err != nil {
-				t.Error(err)
-			}
-		}
-		p.remote.err = message.ErrLeased
-		if err := p.client.Lease(p.ctx, 2, message.LeaseRequest{Key: key, ID: 1}); !errors.Is(err, message.ErrLeased) {
-			t.Errorf("lease held by another node: got %v, want ErrLeased", err)
+	})
+}
+
+// A node of release 0.8 would count any reply without an error as a grant.
+func TestLeaseIsRefused(t *testing.T) {
+	withPair(t, func(p *pair) {
+		_, err := callDecoded(p.ctx, p.client, 2, methodLease, rawMessage("a request"), decodeBoolReply)
+		if e, ok := errors.AsType[*kv.Error](err); !ok || !strings.Contains(e.Message, "--home") {
+			t.Errorf("got %v, want a refusal that names the remedy", err)
 		}
 	})
 }

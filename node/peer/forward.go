@@ -3,7 +3,6 @@ package peer
 import (
 	"context"
 	"encoding/binary"
-	"errors"
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/base/wire"
@@ -122,31 +121,11 @@ func (s *Server) forwardOnWorker(ctx context.Context, req *transport.Request, m 
 	})
 }
 
-// Lease implements [message.Replicas].
-func (c *Client) Lease(ctx context.Context, to kv.NodeID, req message.LeaseRequest) error {
-	if to == c.self {
-		return c.local.Lease(req)
-	}
-	granted, err := sendViewOnceSync(c, to, req.Fence, func(f message.Fence) (boolReply, error) {
-		req.Fence = f
-		return callDecoded(ctx, c, to, methodLease, req, decodeBoolReply)
-	})
-	if err == nil && !bool(granted) {
-		return message.ErrLeased
-	}
-	return err
-}
-
-func (s *Server) handleLease(req *transport.Request) {
-	m, err := message.DecodeLeaseRequest(req.Body)
-	s.dispatch(req, m.Fence, err, false, func() {
-		err := s.Replica.Lease(m)
-		taken := errors.Is(err, message.ErrLeased)
-		if taken {
-			err = nil
-		}
-		replyMessage(s, req, boolReply(!taken), err)
-	})
+// errNoLeases is the reply to a node of release 0.8 that asks for the lease on a key, to run a script in a bucket without homes.
+// Such a node needs the lease from a majority of the replicas, so a replica that never grants one cannot let two scripts overlap.
+var errNoLeases = &kv.Error{
+	Code: kv.CodeNotReady, Outcome: kv.NotApplied,
+	Message: "release 0.9 runs this command only in a bucket with homes: run starling bucket set BUCKET --home",
 }
 
 func (s *Server) handleRun(ctx context.Context, req *transport.Request, body []byte) {

@@ -46,7 +46,6 @@ var tracedMethods = map[transport.Method]trace.Event{
 	methodForwardAll:   {Kind: trace.KindForward, Text: "forward several writes to "},
 	methodRun:          {Kind: trace.KindForward, Text: "run the procedure on "},
 	methodExact:        {Kind: trace.KindForward, Text: "forward the read to "},
-	methodLease:        {Kind: trace.KindCall, Text: "request the key's lease from "},
 	methodDeposit:      {Kind: trace.KindCall, Text: "send a long reply to "},
 }
 

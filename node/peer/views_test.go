@@ -43,8 +43,6 @@ func (f *fencedReplica) FetchNow(req message.FetchRequest) (message.FetchReply, 
 	return message.FetchReply{}, false, f.checkFence(req.Fence.Digest)
 }
 
-func (*fencedReplica) Lease(message.LeaseRequest) error { return nil }
-
 func (f *fencedReplica) Names(req message.ListRequest) (message.ListReply, error) {
 	return message.ListReply{}, f.checkFence(req.Fence.Digest)
 }

@@ -53,7 +53,6 @@ type Replica struct {
 	homeEpochs    numberTable
 	homeBuckets   HomeBuckets
 	lastItems     lastItems
-	leases        message.LeaseTable
 	reused        atomic.Uint64
 	abortedWrites atomic.Uint64
 
@@ -135,18 +134,7 @@ func New(c Config) (*Replica, error) {
 	); err != nil {
 		return nil, err
 	}
-	if c.Store.Starts() > 1 {
-		r.leases.NotBefore = time.Now().Add(message.LeaseTime)
-	}
 	return r, nil
-}
-
-// Lease grants or releases the lease on a key that this node owns.
-func (r *Replica) Lease(req message.LeaseRequest) error {
-	if _, err := r.checkFence(req.Fence.Digest); err != nil && !req.Release {
-		return err
-	}
-	return r.leases.Handle(req, time.Now())
 }
 
 // ReusedDots counts the writes received since startup that bear one of this node's version vector ids, but

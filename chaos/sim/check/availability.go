@@ -58,7 +58,7 @@ func (h *History) IsCovered(o *Operation) bool {
 	hasHome := o.Key == h.plan.HomedKey-1 || (h.plan.Mix != nil && h.plan.Mix.Bucket.Home)
 	hasFloor := o.Kind == plan.Read && (o.InSession || o.HasContext)
 	isInvalid := o.Kind == plan.Expire && o.Sloppy
-	return !hasHome && !hasFloor && !isInvalid && !o.Kind.TakesNumber() && o.Kind != plan.CopyField
+	return !hasHome && !hasFloor && !isInvalid && !o.Kind.TakesNumber()
 }
 
 // DescribeDemand returns the class and the quorum of an operation.

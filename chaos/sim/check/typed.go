@@ -2,7 +2,6 @@ package check
 
 import (
 	"slices"
-	"time"
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
 )
@@ -136,62 +135,11 @@ func (h *History) checkMissingField(r *Operation, i int, changes []*Operation) [
 	return nil
 }
 
-// CheckCopy checks that the CopyField operation r did not copy a stale value. id identifies the write whose
-// value was copied, or is -1 if the field was empty. finished is the virtual time at which the copy finished.
-// The value is stale if a write that replaced it was acknowledged before that time.
-func (h *History) CheckCopy(r *Operation, id int, finished time.Duration) []Violation {
-	for _, n := range h.fieldWrites(r.Key, 0) {
-		if n.Kind != plan.SetField || n.Outcome != OK || n.EndTime >= finished || n.ID == id || h.MayBeLost(n) {
-			continue
-		}
-		if id < 0 || h.Op(id).End > 0 && h.Op(id).End < n.Begin {
-			return []Violation{NewViolation("reads", "#%d copied the value of #%d after #%d had replaced it", r.ID, id, n.ID)}
-		}
-	}
-	return nil
-}
-
-// CheckNumber checks the number that the operation r received from a key that hands out sequence numbers. r
-// either took a new number, or is a query that read the latest one. Numbers must be unique and increasing,
-// and must not exceed the count of requests.
-//
-// For a key that is not linearizable, CheckNumber checks nothing once a disk has lost data, because numbers
-// may then repeat.
+// CheckNumber checks the number that the operation r received from a linearizable key that hands out sequence numbers. r either
+// took a new number, or is a query that read the latest one. The numbers must be unique and increasing. If k requests were
+// acknowledged before r began, r must receive at least k.
 func (h *History) CheckNumber(r *Operation) []Violation {
-	switch {
-	case h.SplitBrain:
-		return nil
-	case r.Key == h.plan.HomedKey-1:
-		return h.checkNumberAtHome(r)
-	case len(h.losses) > 0:
-		return nil
-	}
-	possible := uint64(0)
-	for _, w := range h.Ops {
-		if w == nil || w.Key != r.Key || !w.mayHaveTaken() {
-			continue
-		}
-		// Count the requests that may have taken one of the numbers up to r.Number: those that received such
-		// a number, and those whose outcome is unknown. Numbers have no gaps, so r.Number must not exceed
-		// this count.
-		if w.Outcome != OK || w.Number <= r.Number {
-			possible++
-		}
-		if out := r.checkNumberOrder(w); out != nil {
-			return out
-		}
-	}
-	if r.Number > possible {
-		return []Violation{NewViolation("turns", "#%d returned %d, want at most %d", r.ID, r.Number, possible)}
-	}
-	return nil
-}
-
-// checkNumberAtHome is [History.CheckNumber] for a linearizable key, which clients use as a counter. The
-// numbers that they receive must be unique and increasing. If k requests were acknowledged before r began, r
-// must receive at least k.
-func (h *History) checkNumberAtHome(r *Operation) []Violation {
-	if h.HomesEnabledAt == 0 || r.Begin < h.HomesEnabledAt {
+	if h.SplitBrain || h.HomesEnabledAt == 0 || r.Begin < h.HomesEnabledAt {
 		return nil
 	}
 	before, possible, forgotten := uint64(0), uint64(0), false

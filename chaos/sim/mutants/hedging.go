@@ -30,7 +30,6 @@ func hedgingBugs() []plantedBug {
 			edit{hedging, "pl.RepliesNeeded(p.W) < pl.N", "true"}),
 		plant("an increment never returns to its first replica", staysWritable, "TestOrderedWritesOutlastStall",
 			edit{hedging, "!mayMove(&r.put, pl)", "!mayMove(&r.put, pl) || !isSameAnywhere(&r.put, pl)"}),
-		plant("a script leaves a stalled store", staysWritable, "TestScriptOutlastsStall", edit{hedging, "p.ReadSet == nil", "true"}),
 		plant("a stalled store refuses the withdrawal of a lost lock", isSame, "TestLostLockIsWithdrawnAfterStall",
 			edit{"coordinator/internal/write/exclusive.go", "in.Hedge = message.HedgeOff", "in.Hedge = message.HedgeAuto"}),
 		plant("a late write gets a second coordinator", isSame, "TestSlowCoordinatorGetsNoRival",

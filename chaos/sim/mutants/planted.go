@@ -168,36 +168,6 @@ func requestBugs() []plantedBug {
 			new:  "ChooseReplicas(p.Key, message.Options{N: p.N})",
 		},
 		{
-			name: "a lease needs only one replica", breaks: "procedures on a key run one at a time", scene: "taken",
-			file: "coordinator/internal/lease/lease.go",
-			old:  "	tally := pl.NewZonelessTally(quorum.Quorum)\n",
-			new:  "	tally := pl.NewZonelessTally(quorum.One)\n",
-		},
-		{
-			name: "a retried procedure runs again", breaks: "a procedure runs once, on whichever replica it is retried", scene: "taken",
-			file: "coordinator/internal/lease/txn.go",
-			old:  "; kept.Exists {",
-			new:  "; kept.Exists && false {",
-			// A retry without a stored result gives up, and the commit looks for that result once more. Disable those
-			// checks too, because they would mask the edit above.
-			and: []edit{
-				{"coordinator/internal/lease/txn.go", "if t.inDoubt {", "if false {"},
-				{"coordinator/internal/write/mutator.go", "m.ReadSet.Stamps[i]) {", "m.ReadSet.Stamps[i]) && m.Ops[i].Item.Kind != kv.ItemReceipt {"},
-			},
-		},
-		{
-			name: "a procedure's reads are not validated", breaks: "the items that a procedure read are unchanged when it commits", scene: "copied",
-			file: "coordinator/internal/write/mutator.go",
-			old:  "	return !slices.ContainsFunc(m.ReadSet.Reads,",
-			new:  "	return true || !slices.ContainsFunc(m.ReadSet.Reads,",
-		},
-		{
-			name: "a procedure's listings are not validated", breaks: "the ranges that a procedure read are unchanged when it commits", scene: "copied",
-			file: "coordinator/message/mutation.go",
-			old:  "!before[at].Known || before[at] != after[at]",
-			new:  "false",
-		},
-		{
 			name: "each_quorum ignores zones", breaks: "each_quorum is a majority in each zone",
 			file: "coordinator/quorum/zones.go",
 			old:  "	if !c.ByZone() {\n		return t\n",
@@ -469,20 +439,6 @@ func retryBugs() []plantedBug {
 			file: "coordinator/remove.go",
 			old:  "PartlyRemoved: s.isLeaderless",
 			new:  "PartlyRemoved: false",
-		},
-		{
-			name: "a retried script runs without a receipt", breaks: "a script runs at most once",
-			pkg: "./coordinator", test: "TestRetryOfUnreplicatedProcedure",
-			file: "coordinator/internal/lease/txn.go",
-			old:  "if t.inDoubt {",
-			new:  "if false {",
-		},
-		{
-			name: "a receipt counts despite a rival script", breaks: "scripts on a key are isolated",
-			pkg: "./coordinator", test: "TestRetryOfPartlyReplicatedProcedure",
-			file: "coordinator/internal/lease/receipt.go",
-			old:  "return err == nil && isLatest",
-			new:  "return err == nil",
 		},
 	}
 }

@@ -80,12 +80,5 @@ func recoveringRoleBugs() []plantedBug {
 			old:  "if lag == 0 {",
 			new:  "if lag > 0 {",
 		},
-		{
-			name: "a recovering node takes a lease", breaks: keepsServing,
-			pkg: "./chaos/sim", test: "TestRecoveringReplicaTakesNoLease",
-			file: "coordinator/internal/home/procedure.go",
-			old:  "sq.checkInSync(pl, p.Key)",
-			new:  "error(nil)",
-		},
 	}
 }

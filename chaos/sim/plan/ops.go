@@ -37,9 +37,6 @@ const (
 // TakeNumber atomically takes the next sequence number from a key. No two calls may get the same number.
 const TakeNumber OpKind = "take number"
 
-// CopyField atomically reads one hash field and writes its value to another.
-const CopyField OpKind = "copy field"
-
 // ChangeList atomically pushes or pops at one end of a list, and returns how many changes the list has had.
 // The changes follow a fixed sequence, so each call can compute what the list should contain, and verify it.
 //
@@ -52,7 +49,7 @@ const Increment OpKind = "increment"
 // IsTyped reports whether operations of this kind work on counters, hash fields or lists, or run an atomic
 // read-modify-write, instead of reading or writing a plain value.
 func (k OpKind) IsTyped() bool {
-	return k == AddToCounter || k == SetField || k == RemoveField || k == Query || k == PutNumber || k == CopyField || k.TakesNumber()
+	return k == AddToCounter || k == SetField || k == RemoveField || k == Query || k == PutNumber || k.TakesNumber()
 }
 
 // TakesNumber reports whether an operation of this kind returns a unique, increasing number.

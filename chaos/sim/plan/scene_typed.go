@@ -30,58 +30,6 @@ func (s *sceneBuilder) buildCounted() {
 	}
 }
 
-// buildCopied lets one client set a hash field while two other clients atomically copy it to another field.
-func (s *sceneBuilder) buildCopied() {
-	for range 4 + s.rng.IntN(12) {
-		at := s.between(0, 6*time.Second)
-		for client := range 3 {
-			kind := []OpKind{SetField, CopyField, CopyField}[client]
-			o := s.addOp(at+s.between(0, 8*time.Millisecond), kind, s.rng.IntN(s.Nodes), 2)
-			o.Client += client
-			o.Context, o.Timeout = NoContext, s.between(time.Second, 5*time.Second)|1
-			if kind == CopyField {
-				o.Large = s.flipCoin() // for CopyField, this flag means: list the whole hash instead of reading one field
-			}
-		}
-	}
-}
-
-// buildTaken lets clients request unique numbers from a key concurrently, while the key's first two replicas
-// cannot reach each other. Only the replica that holds the key's lease may serve these requests. Both
-// replicas try to acquire the lease, so the vote of the third replica decides.
-func (s *sceneBuilder) buildTaken() {
-	layout := initialView(s.Nodes).Newest()
-	owners := layout.Owners(layout.Partition(DefaultKey(s.key).Hash()))
-	first, second := int(owners[0])-1, int(owners[1])-1
-	s.addLostReply(9*time.Second, first)
-	s.addLostReply(13*time.Second, first)
-	for range 4 + s.rng.IntN(12) {
-		at := s.between(0, 6*time.Second)
-		for client, node := range []int{first, second, s.rng.IntN(s.Nodes)} {
-			o := s.addOp(at+s.between(0, 4*time.Millisecond), TakeNumber, node, 2)
-			o.Client += client
-			o.Context, o.Timeout = NoContext, s.between(time.Second, 5*time.Second)|1
-		}
-	}
-	s.addFault(0, s.between(3*time.Second, 8*time.Second), Cut, first, second)
-	if s.flipCoin() {
-		from := s.between(0, 5*time.Second)
-		s.addFault(from, from+s.between(100*time.Millisecond, 2*time.Second), []FaultKind{Kill, Pause}[s.rng.IntN(2)], int(owners[2])-1, first)
-	}
-}
-
-// addLostReply adds an atomic operation that the key's first replica runs, but whose reply a network
-// partition may drop. The forwarding node then retries at the next replica.
-func (s *sceneBuilder) addLostReply(at time.Duration, first int) {
-	node := s.rng.IntN(s.Nodes)
-	o := s.addOp(at, TakeNumber, node, 2)
-	o.Context, o.Timeout = NoContext, 5*time.Second|1
-	if node != first {
-		begun := at + s.between(200*time.Microsecond, 6*time.Millisecond)
-		s.addFault(begun, begun+3500*time.Millisecond, Cut, first, node)
-	}
-}
-
 // buildHomed lets clients increment a counter in a linearizable bucket, through all nodes. Meanwhile the
 // key's replicas fail, most often the first one, which orders the writes. The bucket is made linearizable
 // either before the first increment or in the middle of the run.

@@ -31,8 +31,6 @@ const (
 	SceneCounted  Scene = "counted"  // several clients change a counter and hash fields under one key
 	SceneHidden   Scene = "hidden"   // a key is written again while disk corruption hides its record
 	SceneResized  Scene = "resized"  // a bucket's n changes, and some nodes miss the change
-	SceneTaken    Scene = "taken"    // clients take sequence numbers from a key while its replicas are partitioned
-	SceneCopied   Scene = "copied"   // clients atomically copy a hash field while another client changes it
 	SceneSaved    Scene = "saved"    // a backup is taken while only fallback nodes have a write
 	SceneStepped  Scene = "stepped"  // one clock is wrong and jumps while values expire
 
@@ -47,7 +45,7 @@ const (
 func Scenes() []Scene {
 	return []Scene{
 		SceneLost, SceneKept, SceneFolded, SceneRotten, SceneReplaced, SceneZoned, SceneMoved, SceneParted, SceneGuest,
-		SceneStuck, SceneSurplus, SceneForked, SceneCounted, SceneHidden, SceneResized, SceneTaken, SceneCopied, SceneSaved,
+		SceneStuck, SceneSurplus, SceneForked, SceneCounted, SceneHidden, SceneResized, SceneSaved,
 		SceneRecovered, SceneStepped, SceneHomed, SceneListed, SceneRevived, SceneAbsent,
 	}
 }
@@ -58,7 +56,7 @@ func (p Plan) compatibleScenes(cfg Config, bitRot bool) map[Scene]bool {
 		SceneLost: true, SceneKept: !bitRot && p.Nodes > 3, SceneFolded: true, SceneRotten: bitRot, SceneReplaced: !bitRot,
 		SceneZoned: true, SceneMoved: true, SceneParted: !bitRot && !p.changesLayout(cfg), SceneGuest: true,
 		SceneStuck: true, SceneSurplus: !bitRot, SceneForked: !bitRot, SceneCounted: true, SceneHidden: bitRot,
-		SceneResized: true, SceneTaken: true, SceneCopied: true, SceneSaved: !bitRot && p.Nodes > 3, SceneRecovered: true,
+		SceneResized: true, SceneSaved: !bitRot && p.Nodes > 3, SceneRecovered: true,
 		SceneStepped: !bitRot && !p.changesLayout(cfg), SceneHomed: true, SceneListed: true,
 		SceneRevived: !bitRot && !p.HasClockFaults(), SceneAbsent: !bitRot,
 	}
@@ -96,8 +94,8 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 		SceneLost: s.buildLost, SceneKept: s.buildKept, SceneFolded: s.buildFolded, SceneRotten: s.buildRotten,
 		SceneReplaced: s.buildReplaced, SceneZoned: s.buildZoned, SceneMoved: s.buildMoved, SceneParted: s.buildParted,
 		SceneGuest: s.buildGuest, SceneStuck: s.buildStuck, SceneSurplus: s.buildSurplus, SceneForked: s.buildForked,
-		SceneCounted: s.buildCounted, SceneHidden: s.buildHidden, SceneResized: s.buildResized, SceneTaken: s.buildTaken,
-		SceneCopied: s.buildCopied, SceneSaved: s.buildSaved, SceneRecovered: s.buildRecovered, SceneStepped: s.buildStepped,
+		SceneCounted: s.buildCounted, SceneHidden: s.buildHidden, SceneResized: s.buildResized,
+		SceneSaved: s.buildSaved, SceneRecovered: s.buildRecovered, SceneStepped: s.buildStepped,
 		SceneHomed: s.buildHomed, SceneListed: s.buildListed, SceneRevived: s.buildRevived, SceneAbsent: s.buildAbsent,
 	}[candidates[rng.IntN(len(candidates))]]()
 	for _, f := range p.Faults {
@@ -130,8 +128,6 @@ func (p Plan) chooseRareScene(candidates []Scene, plays bool) ([]Scene, bool) {
 		{SceneCounted, random.SaltCounted},
 		{SceneHidden, random.SaltHidden},
 		{SceneResized, random.SaltResized},
-		{SceneTaken, random.SaltTaken},
-		{SceneCopied, random.SaltCopied},
 		{SceneSaved, random.SaltSaved},
 		{SceneRecovered, random.SaltRecovered},
 		{SceneStepped, random.SaltStepped},

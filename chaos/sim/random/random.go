@@ -39,8 +39,8 @@ const (
 	SaltCounted
 	SaltHidden
 	SaltResized
-	SaltTaken
-	SaltCopied
+	_ // unused numbers keep the later ones, and thus the plans of all seeds, the same
+	_
 	SaltSaved
 	SaltRecovered
 	SaltStepped

@@ -261,7 +261,10 @@ func (p *Pool) StoreStall() time.Duration {
 // HomeDelay returns how long a request in a linearizable bucket waits for its key's leader before failure
 // detection starts.
 func HomeDelay(ctx context.Context) time.Duration {
-	return max(min(WatchDelay, OwnerDelay(ctx)/2), time.Millisecond)
+	if deadline, ok := ctx.Deadline(); ok {
+		return max(min(WatchDelay, time.Until(deadline)/4), time.Millisecond)
+	}
+	return WatchDelay
 }
 
 // LargeStepFlag is a bit that a node sets in its replies to health checks while it commits an atomic change
@@ -275,19 +278,6 @@ const LargeStepFlag = 1 << 62
 // It also limits the time that a new leader spends comparing Merkle trees with other replicas. That
 // comparison is only an optimization.
 const HomeDiskTimeout = 250 * time.Millisecond
-
-// OwnerDelay is the failover delay for scripts and commands in a bucket that is not linearizable. If a
-// replica has not replied after this long, the request is also sent to the next replica.
-//
-// The delay is long, because a slow reply often means only that other scripts are queued for the same key.
-// The next replica would have to wait for that key's lock too.
-func OwnerDelay(ctx context.Context) time.Duration {
-	deadline, ok := ctx.Deadline()
-	if !ok {
-		return message.MaxTimeout
-	}
-	return max(time.Until(deadline)/2, time.Millisecond)
-}
 
 // Avoid makes a node the last choice for leader in linearizable buckets, for the next [AvoidTime]. It is
 // called for a node that was silent or whose disk hangs.

@@ -20,13 +20,11 @@ import (
 // A silent replica may still have executed the request. To prevent a second execution, each replica stores
 // its reply with the changes, under the request's id, and the next replica first looks for that reply.
 type homeCall[T any] struct {
-	requestID // its id may be zero until the request leaves this node, unless the request is a write in a linearizable bucket
+	requestID // its id may be zero until the first attempt is sent
 
 	sq *Sequencer
 
-	delay   func(context.Context) time.Duration
 	isFirst bool // the client chose the request id, and says that it has not sent the request before
-	homed   bool // the bucket is linearizable: one replica, the home, orders each key's writes
 	// send starts an attempt at a replica. It blocks only if the replica is this node.
 	send func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, t message.RetryInfo, done func(T, error))
 
@@ -68,14 +66,14 @@ const (
 )
 
 // findFinalReply returns the index of the attempt whose reply goes to the client, or -1 if there is none yet.
-// In a linearizable bucket (homed), only the last attempt that may have run counts, because a deposed leader
+// Only the last attempt that may have run counts, because a deposed leader
 // may have replied with a result that its successor never saw.
-func findFinalReply[T any](attempts []attemptState[T], homed bool) int {
+func findFinalReply[T any](attempts []attemptState[T]) int {
 	for i := range slices.Backward(attempts) {
 		switch {
 		case attempts[i].state == attemptReplied:
 			return i
-		case homed && attempts[i].state != attemptNotRun:
+		case attempts[i].state != attemptNotRun:
 			return -1
 		}
 	}
@@ -112,7 +110,7 @@ func (sq *Sequencer) noteArrival() uint64 {
 
 // run tries the replicas one after the other until it has a final reply.
 func (c *homeCall[T]) run(ctx context.Context, pl quorum.Plan) (none T, err error) {
-	delay, waited := c.delay(ctx), time.Duration(0)
+	delay, waited := fanout.HomeDelay(ctx), time.Duration(0)
 	if c.started {
 		c.started, waited = false, time.Since(c.attempts[0].begun)
 	} else {
@@ -130,13 +128,13 @@ func (c *homeCall[T]) run(ctx context.Context, pl quorum.Plan) (none T, err erro
 				return none, stale
 			}
 			c.handleResult(pl, a)
-			if i := findFinalReply(c.attempts, c.homed); i >= 0 {
+			if i := findFinalReply(c.attempts); i >= 0 {
 				return c.attempts[i].reply, c.attempts[i].err
 			}
 			// A later attempt keeps this reply from the client, but what its replica has executed stays in effect.
 			c.inDoubt = c.inDoubt || c.attempts[a.From].state == attemptReplied && !message.IsRefusal(a.Err)
 		case <-timer.C:
-			c.handleDelay(ctx, pl, timer, delay)
+			c.handleDelay(ctx)
 		case <-c.monitor.Failure():
 			c.noteResume()
 			if c.stopWatching(false); len(c.calls.Results) == 0 {
@@ -156,28 +154,17 @@ func (c *homeCall[T]) noteResume() {
 	}
 }
 
-// isWaiting reports whether an outstanding reply can still be used. In a linearizable bucket, only the reply
-// to the latest attempt can.
+// isWaiting reports whether an outstanding reply can still be used. Only the reply to the latest attempt can.
 func (c *homeCall[T]) isWaiting() bool {
-	return c.openAttempts() > 0 && (!c.homed || c.attempts[c.latest].state == attemptOpen)
+	return c.openAttempts() > 0 && c.attempts[c.latest].state == attemptOpen
 }
 
-// handleDelay is called when the replica that was tried last has not replied in time. In a linearizable
-// bucket, a monitor then decides whether that replica has failed. Otherwise the next replica is tried
-// concurrently.
-func (c *homeCall[T]) handleDelay(ctx context.Context, pl quorum.Plan, timer *time.Timer, delay time.Duration) {
-	latest := &c.attempts[c.latest]
-	if c.homed {
-		if latest.state == attemptOpen && latest.owner != c.sq.pool.Self && c.monitor == nil {
-			c.monitor = c.sq.pool.Watch(ctx, latest.owner)
-		}
-		return
+// handleDelay is called when the replica that was tried last has not replied in time. A monitor then decides whether that
+// replica has failed.
+func (c *homeCall[T]) handleDelay(ctx context.Context) {
+	if latest := &c.attempts[c.latest]; latest.state == attemptOpen && latest.owner != c.sq.pool.Self && c.monitor == nil {
+		c.monitor = c.sq.pool.Watch(ctx, latest.owner)
 	}
-	if len(c.calls.Results) == 0 && !c.id.IsZero() {
-		c.sq.pool.Avoid(latest.owner)
-		c.tryNext(ctx, pl)
-	}
-	timer.Reset(delay)
 }
 
 func (c *homeCall[T]) stopWatching(served bool) {
@@ -221,7 +208,7 @@ const (
 // beginRound pauses and then starts again at the first replica. It returns false if the request must give up instead.
 func (c *homeCall[T]) beginRound(ctx context.Context, pl quorum.Plan) bool {
 	reachable := len(slices.DeleteFunc(pl.Owners(pl.N), c.sq.pool.IsUnreachable))
-	if c.rounds++; !c.homed || c.rounds >= maxRounds && !c.inDoubt || reachable < quorum.Quorum.Of(pl.N) {
+	if c.rounds++; c.rounds >= maxRounds && !c.inDoubt || reachable < quorum.Quorum.Of(pl.N) {
 		return false
 	}
 	// Normally, pause before retrying. But hurry if a leader that was just deposed may have run the request. Without a ticket,
@@ -248,7 +235,7 @@ func (c *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	t := &c.attempts[a.From]
 	t.reply, t.err = a.Value, a.Err
 	kvErr, isKV := errors.AsType[*kv.Error](a.Err)
-	busy := c.homed && isBusyHome(a.Err)
+	busy := isBusyHome(a.Err)
 	switch {
 	case a.Err == nil, message.IsRefusal(a.Err) && !busy, isKV && c.blamesWriteID(kvErr):
 		t.state = attemptReplied
@@ -257,9 +244,9 @@ func (c *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 		if isKV && kvErr.Code == kv.CodeOverloaded && !busy {
 			c.sq.pool.Avoid(t.owner)
 		}
-	// Without an ID, or with an expired one, no replica could detect a duplicate. So return the error and do
+	// With an expired ID, no replica could detect a duplicate. So return the error and do
 	// not retry.
-	case c.id.IsZero(), c.homed && isKV && kvErr.Code == kv.CodeWriteIDExpired:
+	case isKV && kvErr.Code == kv.CodeWriteIDExpired:
 		t.state = attemptReplied
 	default:
 		t.state, c.inDoubt, c.lastErr = attemptInDoubt, true, pl.WithNodeName(t.owner, a.Err)
@@ -271,7 +258,7 @@ func (c *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 //
 // If the ID is well inside the window by this node's clock, the home's clock is at fault, and the request does fail over.
 func (c *homeCall[T]) blamesWriteID(e *kv.Error) bool {
-	if !c.homed || e.Code != kv.CodeWriteIDExpired {
+	if e.Code != kv.CodeWriteIDExpired {
 		return false
 	}
 	clock := c.sq.pool.Clock
@@ -282,9 +269,7 @@ func (c *homeCall[T]) blamesWriteID(e *kv.Error) bool {
 // handleResult records the result of an attempt. If the key's leader is only busy, or was deposed by another
 // node, the request does not fail over to the next replica.
 func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
-	if c.homed {
-		a.Err = asBusy(a.Err)
-	}
+	a.Err = asBusy(a.Err)
 	c.recordOutcome(pl, a)
 	if c.isRead && read.IsDiskFull(a.Err) {
 		c.fullDiskErr, c.rounds, c.inDoubt = a.Err, maxRounds, false
@@ -292,7 +277,7 @@ func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	c.stopIfFull(pl, a.Err)
 	if a.From == c.latest {
 		c.stopWatching(a.Err == nil)
-		if c.homed && isBusyHome(a.Err) {
+		if isBusyHome(a.Err) {
 			c.endRound()
 		}
 	}
@@ -343,7 +328,7 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 		return
 	}
 	clientRetry := !c.isIssued() && !c.isFirst // the client may have sent the request to other nodes before
-	if (to != c.sq.pool.Self || c.homed) && c.id.IsZero() {
+	if c.id.IsZero() {
 		c.own = c.sq.ids.issueID(c.sq.pool.Now())
 		c.id = c.own
 	}
@@ -353,9 +338,7 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 		NeedsSpace: c.needsSpace(), Ticket: c.ticket, IsOnlySender: c.isOnlySender,
 	}
 	c.latest, c.attempts = len(c.attempts), append(c.attempts, attemptState[T]{owner: to, begun: time.Now()})
-	if c.homed {
-		markHome(trace.From(ctx), to)
-	}
+	markHome(trace.From(ctx), to)
 	c.sendAttempt(ctx, pl, to, retry)
 }
 
@@ -363,7 +346,7 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 func (c *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.NodeID, retry message.RetryInfo) {
 	// An attempt on this node normally must not block, because this goroutine has to react to other replies
 	// and to delays. It may block if this node is the key's leader, and no other attempt is in flight.
-	waits := c.homed && c.openAttempts() == 0
+	waits := c.openAttempts() == 0
 	id, do, done := c.id, c.send, c.calls.Expect(len(c.attempts)-1)
 	switch {
 	case to != c.sq.pool.Self || waits:

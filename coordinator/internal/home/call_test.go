@@ -18,27 +18,24 @@ import (
 func TestFindFinalReply(t *testing.T) {
 	const notRun, inDoubt, open, replied = attemptNotRun, attemptInDoubt, attemptOpen, attemptReplied
 	for _, test := range []struct {
-		attempts    []attemptPhase
-		home, owner int
+		attempts []attemptPhase
+		want     int
 	}{
-		{nil, -1, -1},
-		{[]attemptPhase{open}, -1, -1},
-		{[]attemptPhase{replied}, 0, 0},
-		{[]attemptPhase{replied, notRun}, 0, 0},
-		{[]attemptPhase{replied, open}, -1, 0},
-		{[]attemptPhase{replied, inDoubt}, -1, 0},
-		{[]attemptPhase{inDoubt, replied}, 1, 1},
-		{[]attemptPhase{replied, replied, notRun}, 1, 1},
+		{nil, -1},
+		{[]attemptPhase{open}, -1},
+		{[]attemptPhase{replied}, 0},
+		{[]attemptPhase{replied, notRun}, 0},
+		{[]attemptPhase{replied, open}, -1},
+		{[]attemptPhase{replied, inDoubt}, -1},
+		{[]attemptPhase{inDoubt, replied}, 1},
+		{[]attemptPhase{replied, replied, notRun}, 1},
 	} {
 		attempts := make([]attemptState[int], len(test.attempts))
 		for i, state := range test.attempts {
 			attempts[i].state = state
 		}
-		if got := findFinalReply(attempts, true); got != test.home {
-			t.Errorf("attempts %v with homes: got %d, want %d", test.attempts, got, test.home)
-		}
-		if got := findFinalReply(attempts, false); got != test.owner {
-			t.Errorf("attempts %v without homes: got %d, want %d", test.attempts, got, test.owner)
+		if got := findFinalReply(attempts); got != test.want {
+			t.Errorf("attempts %v: got %d, want %d", test.attempts, got, test.want)
 		}
 	}
 }
@@ -55,7 +52,7 @@ func TestFailuresNameNodes(t *testing.T) {
 	id := coordtest.Member(1).ID
 	refused := message.MarkNotRun(fmt.Errorf("call to node %v not run: %w", id, errConnRefused))
 	c := &homeCall[int]{
-		sq: new(Sequencer), homed: true, attempts: []attemptState[int]{{owner: id}},
+		sq: new(Sequencer), attempts: []attemptState[int]{{owner: id}},
 	}
 	c.recordOutcome(pl, fanout.Outcome[int, int]{Err: refused})
 	for _, text := range []string{pl.Failure(id, refused).Reason, c.exhaustedError(t.Context()).Error()} {

@@ -9,8 +9,7 @@
 //
 // A [Sequencer] plays two roles. As a sender, it finds the home of a key and fails over to the next replica.
 // As a home, it locks the key, catches up with a quorum, and commits each change. It also runs procedures,
-// such as Redis scripts, as the backend of their [procedure.Txn]. In a bucket that is not linearizable, it only
-// routes procedures, and package lease runs them.
+// such as Redis scripts, as the backend of their [procedure.Txn].
 //
 // Invariants:
 //  1. Data records hold only committed changes.

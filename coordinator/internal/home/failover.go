@@ -41,7 +41,7 @@ var errCatchingUp = &kv.Error{
 	Message: "a replica of the key has just started or is catching up after data loss, and no other could take over: try again",
 }
 
-// checkInSync must pass before this node begins a term or requests a lease. A node that is not in sync can store no step.
+// checkInSync must pass before this node begins a term. A node that is not in sync can store no step.
 // It would depose the replica that serves the key and then fail, so that each request would cost that replica a new term.
 func (sq *Sequencer) checkInSync(pl quorum.Plan, key kv.Key) error {
 	for _, k := range []kv.Key{key, key.Log()} {

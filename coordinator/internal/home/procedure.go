@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -18,9 +19,10 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Run runs a procedure (a script or command) atomically at a replica of its key, and returns its reply. All
-// nodes try the same replica first, and that replica runs the procedures on a key one at a time. The error is
-// a [kv.Error].
+const needsHomes = "the request needs a bucket with homes: run starling bucket set %s --home"
+
+// Run runs a procedure (a script or command) atomically at the home of its key, and returns its reply. The
+// home runs the procedures on a key one at a time. The error is a [kv.Error].
 func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte, err error) {
 	if p.Sloppy {
 		return nil, message.BadRequest("sloppy=true is supported only for plain values: remove it from this request")
@@ -29,20 +31,19 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	if err != nil {
 		return nil, err
 	}
+	if !b.HasHomes {
+		return nil, message.BadRequest(needsHomes, p.Key.Bucket)
+	}
 	if p.Options, err = sq.pool.ResolveOptions(p.Key, p.Options); err != nil {
 		return nil, err
 	}
 	if err := sq.pool.CheckClockSync(); err != nil {
 		return nil, err
 	}
-	c := &homeCall[[]byte]{sq: sq, requestID: requestID{id: p.ID}, isFirst: p.First, delay: fanout.OwnerDelay, homed: b.HasHomes}
-	mode := message.RunUnderLease
-	if b.HasHomes {
-		c.requestID, c.delay, mode = sq.beginRequest(p.Key, p.ID, p.First), fanout.HomeDelay, message.RunAtHome
-	}
+	c := &homeCall[[]byte]{sq: sq, requestID: sq.beginRequest(p.Key, p.ID, p.First), isFirst: p.First}
 	defer c.releaseID()
 	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.RetryInfo, done func([]byte, error)) {
-		req := message.RunRequest{Clock: sq.pool.Clock.Now(), Procedure: p, Retry: &retry, Mode: mode, Origin: sq.originOf(&p)}
+		req := message.RunRequest{Clock: sq.pool.Clock.Now(), Procedure: p, Retry: &retry, Mode: message.RunAtHome, Origin: sq.originOf(&p)}
 		req.Procedure.ID, req.Procedure.R, req.Procedure.W = id, pl.QuorumAtLeast(p.R), pl.QuorumAtLeast(p.W)
 		sq.sendProcedure(ctx, pl, to, req, done)
 	}
@@ -56,7 +57,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 			reply, err = c.run(attempt, pl)
 			return err
 		})
-		if again = err != nil && b.HasHomes && attempt.Err() != nil && time.Since(begun) < message.MaxTimeout; again {
+		if again = err != nil && attempt.Err() != nil && time.Since(begun) < message.MaxTimeout; again {
 			wasLarge := large
 			large = sq.homeHasLargeStep(ctx, p.Key)
 			again = large || wasLarge
@@ -109,10 +110,8 @@ func (sq *Sequencer) ServeRun(ctx context.Context, req message.RunRequest) ([]by
 	if err != nil {
 		return nil, err
 	}
-	// The sender may not know of a change of n yet. The key's home or lease needs these quorums anyway.
-	if b.HasHomes || b.Factors.Has(req.Procedure.N) {
-		req.Procedure.Factors |= b.Factors
-	}
+	// The sender may not know of a change of n yet. The key's home needs these quorums anyway.
+	req.Procedure.Factors |= b.Factors
 	pl, err := req.Procedure.BuildPlan(v, req.Procedure.Key)
 	if err != nil {
 		return nil, err
@@ -140,22 +139,18 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	if err != nil {
 		return nil, err
 	}
-	if b.HasHomes && isKeyCount(p.Body) {
+	switch {
+	case !b.HasHomes && req.Mode == message.RunUnderLease:
+		// This code makes the sender try the other replicas, of which a majority may still run release 0.8.
+		return nil, &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: fmt.Sprintf(needsHomes, p.Key.Bucket)}
+	case !b.HasHomes:
+		return nil, ErrNotHomedYet
+	case isKeyCount(p.Body):
 		return sq.countAsHome(ctx, pl, p.Key, string(p.Body[1:]), b.Policy())
-	}
-	if b.HasHomes && isJournalStart(p.Body) {
+	case isJournalStart(p.Body):
 		return nil, sq.startJournalAsHome(ctx, pl, req)
 	}
-	if b.HasHomes {
-		return sq.queueProcedure(ctx, pl, req, b)
-	}
-	if req.Mode == message.RunAtHome {
-		return nil, ErrNotHomedYet
-	}
-	if err := sq.checkInSync(pl, p.Key); err != nil {
-		return nil, err
-	}
-	return sq.leases.Run(ctx, req, sq.runner)
+	return sq.queueProcedure(ctx, pl, req, b)
 }
 
 // maxBatch limits how many scripts or commands are committed together. A key remembers [kv.MaxAnswers]

@@ -26,7 +26,7 @@ func (sq *Sequencer) ReadAtHome(ctx context.Context, pl quorum.Plan, key kv.Key,
 		return read.Result{}, err
 	}
 	fanout.NoteReadPlan(trace.From(ctx), &pl, key, quorum.Quorum)
-	c := &homeCall[read.Reply]{sq: sq, delay: fanout.HomeDelay, homed: true, isRead: true}
+	c := &homeCall[read.Reply]{sq: sq, isRead: true}
 	defer c.releaseID()
 	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, _ kv.WriteID, retry message.RetryInfo, done func(read.Reply, error)) {
 		req := message.ExactRequest{FetchRequest: message.FetchRequest{Key: key, ItemQuery: query}, Retry: retry}

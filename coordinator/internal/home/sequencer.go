@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
-	"github.com/starling-kv/starling/coordinator/internal/lease"
 	"github.com/starling-kv/starling/coordinator/internal/procedure"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/internal/write"
@@ -28,7 +27,6 @@ type Sequencer struct {
 	writer Writer
 
 	runner procedure.Runner // runs scripts and commands; nil if this node runs none
-	leases *lease.Executor  // runs scripts in buckets that are not linearizable
 	homes  homeState
 	ids    idSource
 }
@@ -45,8 +43,6 @@ type Reader interface {
 
 // Writer is the part of [write.Writer] that a home uses.
 type Writer interface {
-	lease.Writer
-
 	Forward(ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutResult, error))
 	CheckReachable(ctx context.Context, pl quorum.Plan, p message.Put) error
 	AllConnected(pl quorum.Plan) bool
@@ -59,10 +55,7 @@ type Writer interface {
 
 // NewSequencer returns a sequencer that reaches replicas through pool. If runner is nil, it refuses scripts.
 func NewSequencer(pool *fanout.Pool, reader Reader, writer Writer, runner procedure.Runner) *Sequencer {
-	process := pool.Random()
-	sq := &Sequencer{pool: pool, reader: reader, writer: writer, runner: runner, ids: idSource{process: process}}
-	sq.leases = lease.NewExecutor(pool, process, reader, writer, sq.shortenReply)
-	return sq
+	return &Sequencer{pool: pool, reader: reader, writer: writer, runner: runner, ids: idSource{process: pool.Random()}}
 }
 
 var errRivals = message.WithCause(message.ErrRivalHomes, &kv.Error{

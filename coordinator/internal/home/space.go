@@ -39,13 +39,13 @@ func (c *homeCall[T]) countFullDisks() (n int) {
 
 // needsSpace returns [message.RetryInfo.NeedsSpace] for the next attempt.
 func (c *homeCall[T]) needsSpace() bool {
-	return c.homed && !c.isRead && c.countFullDisks() > 0
+	return !c.isRead && c.countFullDisks() > 0
 }
 
 // stopIfFull makes the current pass the last one, if err shows that no majority has space for a write. Further passes would
 // occupy the node's few requests for the key, which consumers need too.
 func (c *homeCall[T]) stopIfFull(pl quorum.Plan, err error) {
-	if !c.homed || c.isRead || c.inDoubt || !read.IsDiskFull(err) || pl.N-c.countFullDisks() >= quorum.Quorum.Of(pl.N) {
+	if c.isRead || c.inDoubt || !read.IsDiskFull(err) || pl.N-c.countFullDisks() >= quorum.Quorum.Of(pl.N) {
 		return
 	}
 	if c.fullDiskErr, c.rounds = c.lastErr, maxRounds; c.isIssued() || c.isFirst { // no other replica can know an earlier attempt

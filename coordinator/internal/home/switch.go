@@ -4,7 +4,6 @@ import (
 	"context"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator/internal/lease"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
@@ -14,7 +13,7 @@ import (
 )
 
 // This file keeps writes from being lost, and retried ones from being applied twice, while a bucket switches from leaderless
-// to linearizable. A leaderless increment or script stores a receipt, a hidden record that marks its write id as
+// to linearizable. A leaderless increment stores a receipt, a hidden record that marks its write id as
 // applied. A repair may copy the data without the receipt, so a quorum read can miss the receipt of an
 // applied write. See "Turning homes on" in DESIGN.md.
 
@@ -191,19 +190,16 @@ func (hr *homeRequest) hasMigrated() bool {
 }
 
 // checkNoRunUnderLease keeps a script from running twice while its bucket becomes linearizable. It returns
-// [write.ErrAttemptedWithoutHome] if q may already have run the leaderless way, under a lease on the key.
+// [write.ErrAttemptedWithoutHome] if a node of release 0.8 may already have run q without a home, and stored a receipt.
+//
+// It asks all replicas, even about a first attempt, because its retry may have overtaken it. A replica that replies stores no
+// run without a home from then on.
 func (hr *homeRequest) checkNoRunUnderLease(ctx context.Context, q *queuedProcedure) error {
-	// Whom to ask whether q has already run without a leader depends on its sender:
-	//
-	//   - If the sender thought that the bucket was leaderless, ask all replicas. Do so even for a first
-	//     attempt, because its retry may have overtaken it. A replica that replies refuses leaderless runs
-	//     from then on.
-	//   - If the sender knew that the bucket is linearizable, ask a quorum. Only a node of release 0.3 can
-	//     have run q without a leader, and a quorum finds any such run that was acknowledged.
-	if q.ID.IsZero() || q.mode != message.RunUnderLease && (!q.isRetry || !hr.isNearSwitch(q.ID)) {
+	if q.ID.IsZero() || q.mode != message.RunUnderLease {
 		return nil
 	}
-	return hr.checkNoReceipts(ctx, []message.Item{lease.ReceiptOf(hr.key, q.ID)}, q.mode != message.RunAtHome)
+	receipt := hr.key.Of(kv.ItemReceipt, "program").Receipt(q.ID)
+	return hr.checkNoReceipts(ctx, []message.Item{{Kind: receipt.Kind, Name: receipt.Item}}, true)
 }
 
 // checkNoLeaderlessClear is like [homeRequest.checkNoRunUnderLease] for a client's deletion of collections, which is a procedure only

@@ -36,9 +36,6 @@ func (hr *homeRequest) newTxn(o message.Options, b *bucket.Entry, procedures []*
 	return t
 }
 
-// AtHome implements [procedure.Backend].
-func (t *homeTxn) AtHome() bool { return true }
-
 // IsRetry implements [procedure.Backend].
 func (t *homeTxn) IsRetry(i int) bool { return t.procedures[i].isRetry }
 
@@ -61,7 +58,7 @@ func (t *homeTxn) ReadState(ctx context.Context, policy bucket.Policy) (o proced
 	if err != nil {
 		return o, nil, err
 	}
-	o = procedure.KeyState{Own: *got.Own.Record, Items: make(map[message.Item]kv.Record)}
+	o = procedure.KeyState{Own: *got.Own.Record}
 	o.Now, o.MayCut = t.txn.Options.At, got.Latest < t.txn.Options.At
 	// An earlier home's clock may have been ahead. A step must be later than the data that it replaces, unless
 	// that data is so far in the future that the clock refuses to follow.
@@ -205,7 +202,7 @@ func (t *homeTxn) Mutate(ctx context.Context, ops []message.Op, readSet message.
 	if err := t.verifyKeys(ctx); err != nil { // a transaction may have watched other keys of the group
 		return err
 	}
-	return t.storeAtHome(ctx, message.Put{Ops: ops, ReadSet: &message.ReadSet{Expiry: readSet.Expiry}}, nil)
+	return t.storeAtHome(ctx, message.Put{Ops: ops, ReadSet: &readSet}, nil)
 }
 
 // MutateAll implements [procedure.Backend].
@@ -264,9 +261,6 @@ func (t *homeTxn) storeAtHome(ctx context.Context, p message.Put, changes []writ
 	}
 	return err
 }
-
-// Confirm implements [procedure.Backend]. The home holds the key's lock, so nothing has changed between the reads.
-func (t *homeTxn) Confirm(context.Context, message.ReadSet) error { return nil }
 
 // confirmUnchanged finishes a batch of scripts that left the data unchanged. Usually it only checks that this
 // node is still the leader. But it stores a script's reply if the script must not run again:

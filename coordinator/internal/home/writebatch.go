@@ -213,9 +213,7 @@ func (w *Write) runCall(ctx context.Context) (done message.PutResult, err error)
 // newCall returns a call that continues the write from its first attempt, if that was sent.
 func (w *Write) newCall() *homeCall[message.PutResult] {
 	sq, put := w.batch.sq, &w.request.Put
-	call := &homeCall[message.PutResult]{
-		sq: sq, requestID: w.requestID, isFirst: put.FirstAttempt, delay: fanout.HomeDelay, homed: true,
-	}
+	call := &homeCall[message.PutResult]{sq: sq, requestID: w.requestID, isFirst: put.FirstAttempt}
 	call.send = func(
 		ctx context.Context, pl quorum.Plan, to kv.NodeID, _ kv.WriteID, retry message.RetryInfo, done func(message.PutResult, error),
 	) {

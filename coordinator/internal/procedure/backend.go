@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Runner runs procedures, such as Redis scripts, at a replica of their key. It is safe for concurrent use.
+// Runner runs procedures, such as Redis scripts, at the home of their key. It is safe for concurrent use.
 type Runner interface {
 	// Run executes procedures (scripts or commands) on the key one after the other, and stores all their
 	// changes atomically. It may stop after any procedure but must execute the first, and it returns one
@@ -27,7 +27,6 @@ type Backend interface {
 	backendReads
 	backendWrites
 
-	AtHome() bool
 	At(key kv.Key) (*Txn, error)
 	IsRetry(i int) bool
 	// RenewDeadline returns the context for one call that a procedure makes on its transaction.
@@ -35,7 +34,7 @@ type Backend interface {
 }
 
 type backendReads interface {
-	// ReadState returns the key's state, without Kinds, TTL and AtHome, and the sizes of its collections.
+	// ReadState returns the key's state, without Kinds, TTL and MarksTTL, and the sizes of its collections.
 	ReadState(ctx context.Context, policy bucket.Policy) (KeyState, []read.KindCount, error)
 	// ReadLocalItems returns the records of items from this node's store. ok is false if they need a full read.
 	ReadLocalItems(items []message.Item) (records []kv.Record, ok bool)
@@ -50,7 +49,6 @@ type backendWrites interface {
 	StopSweep()
 	Mutate(ctx context.Context, ops []message.Op, readSet message.ReadSet) error
 	MutateAll(ctx context.Context, changes []write.Change) error
-	Confirm(ctx context.Context, readSet message.ReadSet) error
 }
 
 // Reader is the part of [read.Reader] that a transaction uses.
@@ -72,7 +70,7 @@ func MarkNotApplied(err error) error {
 		return message.WithOutcome(err, kv.NotApplied)
 	}
 	e := &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: "the script or command failed, nothing was written: " + err.Error()}
-	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) { // a lease that runs out cancels its procedure
+	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) {
 		e.Code, e.Message = kv.CodeTimeout, "the script or command timed out, nothing was written"
 	}
 	return e

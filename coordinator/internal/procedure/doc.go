@@ -1,5 +1,4 @@
 // Package procedure defines the transaction through which a procedure, such as a Redis script, reads and writes its key.
 //
-// A [Txn] is the same in every bucket. Its [Backend] keeps other writers away and stores the changes. Package home
-// has the backend for linearizable buckets, and package lease the one for all others.
+// The [Backend] of a [Txn] keeps other writers away and stores the changes. Package home implements it.
 package procedure

@@ -14,7 +14,7 @@ import (
 )
 
 // Txn is the transaction in which a batch of procedures (scripts or commands) runs. It gives them exclusive
-// access to a key: in a linearizable bucket by running at the key's leader, and otherwise by a lease.
+// access to a key, at the key's home.
 type Txn struct {
 	message.Options
 	Key kv.Key
@@ -25,7 +25,7 @@ type Txn struct {
 	// changed nothing and is not a retry (see [Txn.IsRetry]).
 	Replies [][]byte
 	// Effects holds each script's side effect outside the store, in the order of Replies, or nil for a script
-	// without one. Effects are carried out only if [Txn.AtHome] is true.
+	// without one.
 	Effects []Effect
 	// Drains lets the changes be stored without space: see [message.Put]. Set it before [Txn.Mutate].
 	Drains bool
@@ -53,14 +53,10 @@ type Effect func() (finish func(context.Context))
 type KeyState struct {
 	Own   kv.Record
 	Kinds []kv.ItemKind // kinds of collections in which the key has items
-	// Items holds prefetched collection items. When a conflict reruns a script, these are the items it used
-	// before.
-	Items  map[message.Item]kv.Record
-	TTL    time.Duration // the bucket's default TTL; 0 if it has none
-	AtHome bool          // the script runs at the key's home (leader replica), so no other request writes the key
+	TTL   time.Duration // the bucket's default TTL; 0 if it has none
 	// MarksTTL says that the TTL of a new value ends only that value. It is false while a node runs release 0.8.
 	MarksTTL bool
-	// Now is the time at which a procedure at the key's home takes effect. It is 0 under a lease.
+	// Now is the time at which a procedure at the key's home takes effect.
 	Now kv.HLC
 	// MayCut says that all data of the key is older than Now, so that [message.VerbCut] removes it.
 	MayCut bool
@@ -69,10 +65,6 @@ type KeyState struct {
 	// LoadValue is set if Own lacks the bytes of a large value, and reads them. Commands such as EXPIRE never need them.
 	LoadValue func(context.Context) ([]byte, error)
 }
-
-// AtHome reports whether the transaction runs at its key's home (the leader replica in a linearizable
-// bucket). Otherwise it holds a lease on the key.
-func (t *Txn) AtHome() bool { return t.backend.AtHome() }
 
 // IsRetry reports whether the i-th script of the batch is a retry, whose earlier attempt may still arrive.
 // The script's reply must then be stored even if it changes nothing. Otherwise the delayed attempt would run
@@ -110,7 +102,7 @@ func (t *Txn) Open(ctx context.Context) (o KeyState, err error) {
 	if err != nil {
 		return o, err
 	}
-	o.TTL, o.AtHome, o.MarksTTL = b.TTL, t.AtHome(), t.pool.OldestRelease() >= release.V09
+	o.TTL, o.MarksTTL = b.TTL, t.pool.OldestRelease() >= release.V09
 	o.Kinds, err = t.reader.ListKinds(ctx, read.Query{Options: t.Options, Key: t.Key}, counts)
 	return o, err
 }
@@ -123,7 +115,7 @@ func (t *Txn) Query(ctx context.Context, q read.Query) (read.QueryResult, error)
 	return t.reader.Query(ctx, q)
 }
 
-// Get returns all siblings of the key, with their ETag and context. The transaction must run at the key's home.
+// Get returns all siblings of the key, with their ETag and context.
 func (t *Txn) Get(ctx context.Context, g read.Get) (read.GetResult, error) {
 	ctx, cancel := t.backend.RenewDeadline(ctx)
 	defer cancel()
@@ -188,7 +180,7 @@ func (t *Txn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
 }
 
 // List returns a page of the keys of a bucket in which all keys have the same home (leader replica) and can
-// change together. The transaction must run at that home, so no key changes meanwhile. Only the fields
+// change together. The transaction runs at that home, so no key changes meanwhile. Only the fields
 // Prefix, After and Limit of l are used.
 func (t *Txn) List(ctx context.Context, l list.List) (list.Result, error) {
 	return t.backend.List(ctx, l)
@@ -198,8 +190,8 @@ func (t *Txn) List(ctx context.Context, l list.List) (list.Result, error) {
 // know them all. The journal will not list the writes of this transaction.
 func (t *Txn) ReadJournal(id uint32) (names []string, ok bool) { return t.backend.ReadJournal(id) }
 
-// Mutate changes the key atomically. If the key no longer matches readSet, the data that the script has read,
-// the error matches [message.ErrChanged]. Mutate may be called only once.
+// Mutate changes the key atomically. If the key has expired since the script read it, the script runs again.
+// Mutate may be called only once.
 func (t *Txn) Mutate(ctx context.Context, ops []message.Op, readSet message.ReadSet) error {
 	ctx, cancel := t.backend.RenewDeadline(ctx)
 	defer cancel()
@@ -212,10 +204,4 @@ func (t *Txn) MutateAll(ctx context.Context, changes []write.Change) error {
 	ctx, cancel := t.backend.RenewDeadline(ctx)
 	defer cancel()
 	return t.backend.MutateAll(ctx, changes)
-}
-
-// Confirm checks that the reads of a read-only script were all valid at one moment. Otherwise the error
-// matches [message.ErrChanged].
-func (t *Txn) Confirm(ctx context.Context, readSet message.ReadSet) error {
-	return t.backend.Confirm(ctx, readSet)
 }

@@ -36,8 +36,7 @@ func (s watchedState) mayDifferFrom(old watchedState, retention time.Duration) b
 	return s.digest != old.digest || mayBeErased
 }
 
-// AppendState appends the state of the key's value and collections, for a later call of [Txn.HasChanged]. The transaction
-// must run at the key's home.
+// AppendState appends the state of the key's value and collections, for a later call of [Txn.HasChanged].
 func (t *Txn) AppendState(ctx context.Context, dst []byte) ([]byte, error) {
 	s, _, err := t.readWatchedState(ctx)
 	for _, field := range [...]uint64{s.digest, s.reap, uint64(s.at)} {
@@ -47,7 +46,7 @@ func (t *Txn) AppendState(ctx context.Context, dst []byte) ([]byte, error) {
 }
 
 // AppendDigest appends 8 bytes that stay the same while the key's contents do. A reader of a large key compares them between
-// its parts. The transaction must run at the key's home.
+// its parts.
 func (t *Txn) AppendDigest(ctx context.Context, dst []byte) ([]byte, error) {
 	s, _, err := t.readWatchedState(ctx)
 	return binary.BigEndian.AppendUint64(dst, s.digest), err

@@ -215,7 +215,7 @@ func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan,
 // VerbWithdraw removes its values.
 func (rep *Replication) followUp(verb message.Verb, lost *lostAttempt) Request {
 	in := Request{Put: rep.Request.Put, MaxN: rep.Request.MaxN, Fresh: true, lost: lost, order: leaderless{}}
-	in.WriteID, in.Ops, in.ReadSet = kv.WriteID{}, nil, nil
+	in.WriteID, in.Ops = kv.WriteID{}, nil
 	in.Hedge = message.HedgeOff // no other replica would take it over from a stalled store
 	for i := range rep.Request.Ops {
 		if _, claimed := lost.claims[rep.Request.Ops[i].Item]; claimed {

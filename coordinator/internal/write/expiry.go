@@ -128,7 +128,7 @@ func (m *mutator) discardsExpired(held []kv.Record, next []mutatedRecord) bool {
 			continue
 		}
 		at++
-		isBlind := op.Verb == message.VerbSet && !op.Exclusive && m.ReadSet == nil
+		isBlind := op.Verb == message.VerbSet && !op.Exclusive
 		isDiscarded := func(v kv.Version) bool { return v.Value.Stamp < m.author.Over && !next[at].record.Holds(v.Dot) }
 		if !isBlind && held[at].Shows(0) && slices.ContainsFunc(held[at].Live, isDiscarded) {
 			return true

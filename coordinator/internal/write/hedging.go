@@ -52,9 +52,9 @@ func isOverloaded(err error) bool {
 }
 
 // mayMove reports whether a write may leave a replica before it has waited there for the full time. It must be able to do without that
-// replica. A script must not, because it holds a lease there, and nothing would bring it back if the other replicas refused it too.
+// replica.
 func mayMove(p *message.Put, pl quorum.Plan) bool {
-	return p.Hedge != message.HedgeOff && p.ReadSet == nil && pl.RepliesNeeded(p.W) < pl.N
+	return p.Hedge != message.HedgeOff && pl.RepliesNeeded(p.W) < pl.N
 }
 
 // isSameAnywhere reports whether a write has the same effect at any replica. An overwrite below a majority may find only what its

@@ -95,8 +95,7 @@ var errNeedsLog = errors.New("the log record has pending writes")
 // log itself is stored.
 func (in *Request) needsLog() bool {
 	item := func(op message.Op) bool { return op.Item.Kind != 0 }
-	return in.AtHome.GroupChanges != nil || in.Key != in.Key.Log() || slices.ContainsFunc(in.Ops, item) ||
-		len(in.ReadSet.ItemsRead()) > 0
+	return in.AtHome.GroupChanges != nil || in.Key != in.Key.Log() || slices.ContainsFunc(in.Ops, item)
 }
 
 func (homeStep) decide(rep *Replication, at message.SlotState) error {

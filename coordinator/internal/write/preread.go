@@ -223,7 +223,7 @@ func (plan *readPlan) widenIfOvertaken(in *Request, now time.Time) bool {
 // askForItems returns q as the read of the records that a mutation builds on.
 func (in *Request) askForItems(q read.Request, self kv.NodeID) read.Request {
 	q.ItemQuery = in.ItemsToRead()
-	if in.Precondition != message.PreconditionNone || (in.ReadSet != nil && len(in.ReadSet.Kinds) > 0) {
+	if in.Precondition != message.PreconditionNone {
 		q.ItemQuery.Counts = message.ItemKinds
 	} else if in.Fresh {
 		// Count this node toward the read quorum without reading it. The write merges in the local record
@@ -325,11 +325,8 @@ const overwriteRemedy = "; an overwrite must read a majority of replicas that ar
 // checkPreconditions returns an error if preRead, the result of the read q before a write, shows that
 // the write must not go ahead.
 func (wr *Writer) checkPreconditions(ctx context.Context, in *Request, q *read.Request, preRead *read.Result) error {
-	switch {
-	case in.Precondition != message.PreconditionNone:
+	if in.Precondition != message.PreconditionNone {
 		return wr.checkKinds(ctx, in, q, preRead)
-	case in.ReadSet != nil:
-		return in.ReadSet.CheckKinds(ctx, in.InitialSums, preRead.ItemSums())
 	}
 	return nil
 }

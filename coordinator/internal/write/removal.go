@@ -40,7 +40,7 @@ func (in *Request) isClearBatch() bool {
 // findClearTime returns when an attempt at the same leaderless deletion of collections stored its id, or 0 if none has. Unlike
 // the time in the id, it does not depend on the client's clock.
 func (m *mutator) findClearTime(held []kv.Record) kv.HLC {
-	if !m.isClearBatch() || m.ReadSet != nil {
+	if !m.isClearBatch() {
 		return 0
 	}
 	return held[len(held)-1].LatestStamp()
@@ -69,8 +69,6 @@ func (m *mutator) chooseCutoff(held []kv.Record) time.Time {
 		return m.forwardedAt
 	case m.Fresh && (!m.confirmsValues || m.wouldLeaveSiblings()):
 		return time.Time{}
-	case m.ReadSet != nil: // a node has issued the script's id
-		return m.issuedAt()
 	}
 	var latest kv.HLC
 	for i := range held {

@@ -106,8 +106,7 @@ func (wr *Writer) beginAttempt(r message.ForwardRequest, pl quorum.Plan, b *buck
 }
 
 // RecordKeys returns the keys of the records that the write may change or must read. They are, in order: the
-// key's main record, the collection items of the operations, the receipts that deduplicate increments, and
-// the items that a script has only read.
+// key's main record, the collection items of the operations, and the receipts that deduplicate increments.
 func (in *Request) RecordKeys() []kv.Key {
 	if in.AtHome.GroupChanges != nil {
 		return in.groupKeys()
@@ -122,9 +121,6 @@ func (in *Request) RecordKeys() []kv.Key {
 		if in.Ops[i].Verb == message.VerbAdd && !in.WriteID.IsZero() {
 			keys = append(keys, in.Ops[i].Item.Of(in.Key).Receipt(in.WriteID))
 		}
-	}
-	for _, i := range in.ReadSet.ItemsRead() {
-		keys = append(keys, i.Of(in.Key))
 	}
 	return keys
 }

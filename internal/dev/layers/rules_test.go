@@ -90,7 +90,6 @@ var layers = []layer{
 	{path: "coordinator/internal/list", rank: 90},
 	{path: "coordinator/internal/write", rank: 90},
 	{path: "coordinator/internal/procedure", rank: 93},
-	{path: "coordinator/internal/lease", rank: 96},
 	{path: "coordinator/internal/home", rank: 100},
 	{path: "coordinator", rank: 110},
 

@@ -30,8 +30,8 @@ func TestExactlyTheSharedSettingsAreCompared(t *testing.T) {
 func TestEachMistakeHasOneFinding(t *testing.T) {
 	for want, makeMistake := range map[string]func(*State){
 		"other-default-n: reads may miss writes": func(s *State) {
-			setSettings(s, "n1", schema.Settings{Shared: setting.Values{"default-n": "3", "redis-n": "3"}})
-			setSettings(s, "n2", schema.Settings{Shared: setting.Values{"default-n": "5", "redis-n": "5"}})
+			setSettings(s, "n1", schema.Settings{Shared: setting.Values{"default-n": "3"}})
+			setSettings(s, "n2", schema.Settings{Shared: setting.Values{"default-n": "5"}})
 		},
 		"settings-differ: n2 refuses some requests (why)": func(s *State) { setSettings(s, "n2", schema.Settings{Refusals: []string{"why"}}) },
 		"setting-ignored: n2 ignores its setting zone": func(s *State) {

@@ -65,7 +65,7 @@ func roundDuration(d time.Duration) time.Duration {
 // Stage is a reason for which a request waits.
 type Stage uint8
 
-// The values of Stage are sent between nodes.
+// The values of Stage are sent between nodes. Earlier releases used 9.
 const (
 	StageReplica    Stage = 1 // another replica's reply
 	StageDisk       Stage = 2 // the node's own store
@@ -75,7 +75,6 @@ const (
 	StageUpload     Stage = 6 // the body of the request
 	StageForward    Stage = 7 // the replica that coordinates a forwarded write
 	StageHome       Stage = 8 // the replica that runs a procedure, or orders a key's writes
-	StageLease      Stage = 9 // the lease under which a procedure runs in a bucket without homes
 )
 
 // stages has the name of each stage. If a stage has a text, its waits are also events. The others have events of their own.
@@ -88,7 +87,6 @@ var stages = map[Stage]struct{ name, text string }{
 	StageUpload:     {"upload", "receive the request's body"},
 	StageForward:    {name: "forward"},
 	StageHome:       {name: "home"},
-	StageLease:      {"lease", "acquire the key's lease"},
 }
 
 // Wait is one wait of a request.

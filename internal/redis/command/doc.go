@@ -8,8 +8,8 @@
 //     has exclusive access to the key, and all its writes are stored atomically.
 //
 // A handler need not know where it runs: [Storage] sends a command to the home if it would otherwise take several
-// steps. The flag [RunsAtHome] saves the first attempt. In a bucket without homes, a read-modify-write needs that flag,
-// or must return [ErrNeedsHome] unless [Call.InProcedure] is set.
+// steps. The flag [RunsAtHome] saves the first attempt. A read-modify-write needs that flag, or must return
+// [ErrNeedsHome] unless [Call.InProcedure] is set, so that a bucket without homes refuses it.
 //
 // # Adding a command
 //

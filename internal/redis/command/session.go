@@ -62,7 +62,7 @@ type Reader interface {
 }
 
 // ErrNeedsHome stops a command on the client's node before it has changed anything. The whole command then runs
-// again at its key's home, or under a lease if the bucket is not linearizable.
+// again at its key's home, or is refused if the bucket is not linearizable.
 var ErrNeedsHome = errors.New("the command must run at the home of its key")
 
 // Store provides the reads and writes from which a [Storage] is built. It has two main implementations. A

@@ -143,9 +143,6 @@ func decodePayload(c *command.Call, payload []byte) (d dumpContents, err error) 
 			return d, errBadParts
 		}
 	}
-	if err == nil && len(d.stream) > 0 {
-		err = queues.CheckHomes(c)
-	}
 	return d, err
 }
 

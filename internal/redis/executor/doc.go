@@ -1,5 +1,5 @@
 // Package executor runs Redis commands as procedures at the home of their key, which is the replica that
-// orders the key's writes. In a bucket without homes, a replica that holds the key's lease takes that role.
+// orders the key's writes.
 //
 // A [Procedure] is one command or script, or an internal request such as a transaction, a series of pipelined
 // commands, or an attempt of a blocking command. The package defines the wire formats of procedures and their

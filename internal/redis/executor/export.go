@@ -66,7 +66,7 @@ func (Copier) BuildQueue(ctx context.Context, key kv.Key, clock *kv.Clock, lines
 type missingKey struct{ txn.Source }
 
 func (missingKey) Open(context.Context) (coordinator.KeyState, error) {
-	return coordinator.KeyState{AtHome: true}, nil
+	return coordinator.KeyState{}, nil
 }
 
 func (c Copier) runJSON(ctx context.Context, key kv.Key, name string, in, out any) error {

@@ -112,7 +112,7 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 // savepoint, so that rolling back a later command of the batch does not undo this command's writes.
 func (e *execution) recordResult(one result) {
 	var effect coordinator.Effect
-	if len(one.messages) > 0 && e.outbox != nil && e.txn.AtHome() {
+	if len(one.messages) > 0 && e.outbox != nil {
 		one.batchID = max(1, e.txn.Random())
 		effect = e.outbox.newEffect(Batch{ID: one.batchID, Bucket: e.bucket, Parts: one.messages})
 	}
@@ -177,7 +177,7 @@ type execution struct {
 	*Runner
 
 	txn         *coordinator.Txn
-	now         kv.HLC // the time at which all procedures take effect; 0 unless this node is the key's home
+	now         kv.HLC // the time at which all procedures take effect
 	started     time.Time
 	bucket      string
 	buffer      writeBuffer

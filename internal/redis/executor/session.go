@@ -53,7 +53,7 @@ func (s *procedureSession) ByScore(key kv.Key, q kv.Scores) ([]coordinator.Score
 	return s.exec.buffer.ByScore(s.call.Ctx, coordinator.ScoreQuery{Key: key, Scores: q})
 }
 
-func (s *procedureSession) HasHomes() bool { return s.exec.now != 0 }
+func (s *procedureSession) HasHomes() bool { return true }
 
 func (s *procedureSession) CountScores(key kv.Key, q kv.Scores) (uint64, error) {
 	return s.exec.buffer.CountScores(s.call.Ctx, coordinator.ScoreQuery{Key: key, Scores: q})

@@ -3,20 +3,11 @@ package queues
 import (
 	"github.com/starling-kv/starling/internal/chunklist"
 	"github.com/starling-kv/starling/internal/redis/command"
-	"github.com/starling-kv/starling/internal/redis/proto"
 	"github.com/starling-kv/starling/kv"
 )
 
 // elementOverhead is the approximate memory that a command needs for each element of a whole list, apart from its bytes.
 const elementOverhead = 64
-
-// CheckHomes returns an error if the database cannot hold lists and streams.
-func CheckHomes(c *command.Call) error {
-	if c.HasHomes() {
-		return nil
-	}
-	return proto.Errorf("lists and streams need keys with homes: an admin can enable them with starling bucket set %s --home", c.Bucket())
-}
 
 // ReadList returns all elements of a list.
 func ReadList(c *command.Call, key kv.Key) ([][]byte, error) {
@@ -38,9 +29,6 @@ func ReadListRange(c *command.Call, key kv.Key, findBounds func(length int) (fir
 
 // ReplaceWithList deletes a key, and then stores the elements under it, if there are any.
 func ReplaceWithList(c *command.Call, key kv.Key, elements [][]byte) error {
-	if err := CheckHomes(c); err != nil && len(elements) > 0 {
-		return err
-	}
 	if _, err := c.DeleteKey(key); err != nil || len(elements) == 0 {
 		return err
 	}

@@ -289,7 +289,7 @@ func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 }
 
 // An admin may create a database's bucket without making it linearizable. If its name promises key groups, the database refuses
-// all commands. Otherwise it refuses those on several keys, and transactions. The errors name the remedy.
+// all commands. Otherwise it refuses scripts, transactions and other commands that need a home. The errors name the remedy.
 func TestBucketWithoutHomes(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	n := startOwnNode(t)
@@ -307,5 +307,12 @@ func TestBucketWithoutHomes(t *testing.T) {
 		c.expectTransaction(t, "INCR a", "[2]")
 		c.expect(t, "FLUSHDB", "OK")
 		c.expect(t, "DBSIZE", "0")
+		const needsHomes = "ERR this command needs .*starling bucket set redis-2 --home"
+		const script = `EVAL "return redis.call('incr', KEYS[1])" 1 a`
+		c.expect(t, script, needsHomes)
+		c.expect(t, "SET a 5 NX", needsHomes)
+		c.expect(t, "INCR a", "1")
+		adminRequest(t, http.MethodPut, n.AdminURL()+"/buckets/"+name, secret.AdminToken(nodeSecret), `{"policy":"lww","home":true}`, &struct{}{})
+		c.expect(t, script, "2")
 	}
 }

@@ -85,7 +85,7 @@ func TestConfigurationReference(t *testing.T) {
 func TestHelpGroupsFlags(t *testing.T) {
 	for command, parts := range map[string][]string{
 		"put":       {"--ttl", "Request flags:", "--w", "Output flags:", "Connection flags:", "--endpoint"},
-		"serve":     {"Network:", "--listen", "Redis port:", "--redis-n", "Logging:", "--log-level"},
+		"serve":     {"Network:", "--listen", "Redis port:", "--redis-mode", "Logging:", "--log-level"},
 		"dev":       {"--port-base=PORT", "Default: 8700.", "Commands:", "dev kill"},
 		"chaos":     {"Fault flags:", "--hold", "Load flags:", "--redis-rate", "Testing a running cluster:", "--script"},
 		"bench run": {"Load flags:", "--workload", "Cluster flags:", "--port-base", "Connection flags:"},

@@ -96,9 +96,6 @@ func TestServeSettings(t *testing.T) {
 		{"durability", "async", `"async"`},
 		{"redis", "127.0.0.1:6379", `"127.0.0.1:6379"`},
 		{"redis-buckets", "sessions,cache", `["sessions", "cache"]`},
-		{"redis-n", "3", `3`},
-		{"redis-r", "one", `"one"`},
-		{"redis-w", "3", `"3"`},
 		{"redis-durability", "sync", `"sync"`},
 		{"redis-connections", "100", `100`},
 		{"redis-memory", "1MiB", `"1MiB"`},
@@ -124,7 +121,7 @@ func TestServeSettings(t *testing.T) {
 		Repairs:  defaults.Repairs, RecordCache: 32 << 20, HeapLimit: 992 << 20,
 		Redis: node.RedisSettings{
 			Mode: redis.StandaloneMode, ReapAfter: 5 * time.Minute,
-			Listen: "127.0.0.1:6379", Buckets: []string{"sessions", "cache"}, N: 3, R: coordinator.One, W: quorum.Exactly(3),
+			Listen: "127.0.0.1:6379", Buckets: []string{"sessions", "cache"},
 			Durability: coordinator.DurabilitySync, Connections: 100, HeldBytes: 1 << 20,
 		},
 	}
@@ -253,9 +250,7 @@ func TestServeRefuses(t *testing.T) {
 		{"a negative tombstone age", []string{file("reap-after = -5\n")}, "--reap-after cannot be negative"},
 		{"a negative collection interval", []string{"--reap-every=-1m"}, "--reap-every cannot be negative"},
 		{"a negative scrub interval", []string{"--scrub-every=-1h"}, "use at least 1s"},
-		{"too many Redis replicas", []string{"--redis-n=99"}, "use 1 to 16 replicas"},
 		{"a negative Redis connection limit", []string{"--redis-connections=-1"}, "cannot be negative"},
-		{"a bad Redis quorum without a Redis port", []string{"--redis-w=most"}, "--redis-w"},
 		{"a size", []string{"--max-value=big"}, "invalid size"},
 		{"a durability", []string{"--durability=maybe"}, "sync"},
 		{"two secrets", []string{"--name=n", "--dir=/d", "--secret-file=/s"}, "keep one"},

@@ -147,7 +147,6 @@ var stagePhrases = map[string]string{
 	"upload":     "the upload to",
 	"forward":    "the coordinating replica",
 	"home":       "the key's home",
-	"lease":      "the key's lease at",
 }
 
 func formatLongestWait(t *client.Trace) string {

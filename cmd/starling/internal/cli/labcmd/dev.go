@@ -196,8 +196,8 @@ func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Workspace, n devcl
 		"--log-format=console", "--dev-socket=" + devcluster.SocketPath(p.PortBase), "--dev-nodes=" + strconv.Itoa(len(p.AllNodes())+added),
 		"--dev-faults=" + h.Faults(),
 	}
-	if n.Redis != "" { // The Redis port requires r + w > n. The cluster's default r and w may be too low, so set both to "quorum".
-		args = append(args, "--redis="+n.Redis, "--redis-r=quorum", "--redis-w=quorum")
+	if n.Redis != "" {
+		args = append(args, "--redis="+n.Redis)
 		if c.Sentinel {
 			args = append(args, "--redis-sentinel="+n.SentinelAddress())
 		}

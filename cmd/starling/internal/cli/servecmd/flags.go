@@ -71,9 +71,6 @@ type redisFlags struct {
 	RedisMode string `enum:"standalone,cluster" default:"standalone" help:"Act as one Redis (standalone) or as Redis Cluster (cluster)."`
 
 	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for Redis databases 0, 1 and so on. Default: the buckets above."`
-	RedisN           int      `placeholder:"NODES" help:"Replication factor for Redis clients. Default: --default-n."`
-	RedisR           string   `placeholder:"COUNT" help:"Read quorum for Redis clients. Default: --default-r."`
-	RedisW           string   `placeholder:"COUNT" help:"Write quorum for Redis clients. Default: --default-w."`
 	RedisDurability  string   `enum:",sync,async" default:"" help:"Durability for Redis clients: sync or async. Default: --durability."`
 	RedisConnections int      `default:"10000" help:"Maximum number of Redis connections to this node."`
 

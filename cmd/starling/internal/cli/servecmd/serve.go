@@ -22,7 +22,6 @@ import (
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/redis"
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
 )
@@ -299,8 +298,6 @@ func (c *ServeCmd) checkRanges() error {
 	switch {
 	case c.ScrubEvery < time.Second:
 		return base.Usagef("--scrub-every %v is too short: use at least 1s", c.ScrubEvery)
-	case c.RedisN < 0 || c.RedisN > kv.MaxN:
-		return base.Usagef("--redis-n %d is out of range: use 1 to %d replicas", c.RedisN, kv.MaxN)
 	case c.TraceExportRate < 1:
 		return base.Usagef("--trace-export-rate must be at least 1: to export nothing, set OTEL_TRACES_EXPORTER=none")
 	case c.RedisConnections < 0:
@@ -312,7 +309,7 @@ func (c *ServeCmd) checkRanges() error {
 // redisSettings converts the --redis flags to the settings of the Redis port.
 func (c *ServeCmd) redisSettings() (node.RedisSettings, error) {
 	s := node.RedisSettings{
-		Listen: c.Redis, Buckets: c.RedisBuckets, N: c.RedisN, Connections: c.RedisConnections, HeldBytes: int(c.RedisMemory),
+		Listen: c.Redis, Buckets: c.RedisBuckets, Connections: c.RedisConnections, HeldBytes: int(c.RedisMemory),
 		Mode: redis.Mode(c.RedisMode), SentinelName: c.RedisSentinelName, SentinelListen: c.RedisSentinel, AdvertiseHost: c.RedisAdvertiseHost,
 	}
 	if c.ReapAfter == nil {
@@ -324,19 +321,6 @@ func (c *ServeCmd) redisSettings() (node.RedisSettings, error) {
 		s.Durability = coordinator.DurabilityAsync
 	default:
 		s.Durability = coordinator.DurabilitySync
-	}
-	for _, f := range []struct {
-		name, value string
-		into        *coordinator.Count
-	}{{"redis-r", c.RedisR, &s.R}, {"redis-w", c.RedisW, &s.W}} {
-		if f.value == "" {
-			continue
-		}
-		count, err := quorum.ParseCount(f.value)
-		if err != nil {
-			return s, base.Usagef("--%s: %w", f.name, err)
-		}
-		*f.into = count
 	}
 	if c.Redis == "" && c.RedisSentinel != "" {
 		return s, base.Usagef("--redis-sentinel needs a Redis port: set --redis too")
