@@ -33,6 +33,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
+	"github.com/starling-kv/starling/coordinator/collections"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/base/budget"
@@ -346,17 +347,17 @@ func (n *Node) startServers() (err error) {
 	n.registerMetrics()
 	n.slowLog.SetThreshold(n.cfg.SlowLogThreshold)
 	n.samples = &history{hasRedis: n.listeners.redis != nil}
-	collections := redis.Collections{Sampler: coordinator.Sampler{Coordinator: n.Coordinator()}}
+	data := collections.Store{Sampler: coordinator.Sampler{Coordinator: n.Coordinator()}}
 	n.api, err = api.New(api.Options{
-		KV: collections, BulkKV: collections.Sampler, Watch: watchService{n}, Clock: n.Clock(),
+		KV: data, BulkKV: data.Sampler, Watch: watchService{n}, Clock: n.Clock(),
 		Inspector: inspector{n}, Repairs: &repairService{Node: n}, Rebalancer: changeService{n},
 		Backups: n.Backups(), Overview: consoleService{n, n.samples}, Usage: n.sizes, DevSocket: n.cfg.DevSocket,
 		Copy:    n.KeyWriter().Copy,
-		Delete:  collections.Delete,
+		Delete:  data.Delete,
 		Keys:    n.KeyWriter(),
 		Compact: n.compactStore,
 		Atomic:  atomicbatch.Sender{Coordinator: n.Coordinator()}.Send,
-		Queues:  redis.Copier{Procedures: n.Coordinator()},
+		Queues:  redis.QueueTransfer{Procedures: n.Coordinator()},
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName, LinkSetup: n.LinkSetup(), ServeLink: n.ServeLink,
 		StandbyRoutes: n.standby.Routes(),

@@ -7,10 +7,10 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/collections"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/dev/trials"
-	"github.com/starling-kv/starling/internal/redis/executor"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -65,7 +65,7 @@ func TestFirstAttemptAfterHomesAreTurnedOn(t *testing.T) {
 			m := coordinator.Mutation{Key: s.subject, Ops: ops, WriteID: s.newID(0)}
 			send := func(ctx context.Context, c *coordinator.Coordinator) (err error) {
 				if ops == nil {
-					_, err = executor.Collections{Sampler: coordinator.Sampler{Coordinator: c}}.Clear(ctx, m, field.Kind)
+					_, err = collections.Store{Sampler: coordinator.Sampler{Coordinator: c}}.Clear(ctx, m, field.Kind)
 				} else {
 					_, err = c.Mutate(ctx, m)
 				}

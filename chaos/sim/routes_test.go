@@ -24,13 +24,13 @@ import (
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
+	"github.com/starling-kv/starling/coordinator/collections"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/diagnostics/hotkeys"
 	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
-	"github.com/starling-kv/starling/internal/redis"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/data"
 	"github.com/starling-kv/starling/node/api/httpd"
@@ -241,7 +241,7 @@ func (s *routeScene) openDataPort(p *process) *httpd.Server {
 		s.t.Fatal(err)
 	}
 	service := &data.Service{
-		Server: server, KV: redis.Collections{Sampler: coordinator.Sampler{Coordinator: p.Coordinator()}}, Watcher: p.Core,
+		Server: server, KV: collections.Store{Sampler: coordinator.Sampler{Coordinator: p.Coordinator()}}, Watcher: p.Core,
 		Atomic: atomicbatch.Sender{Coordinator: p.Coordinator()}.Send, Timeout: defaultTimeout, Clock: p.Clock(),
 		Defaults: coordinator.Defaults{N: p.defaultN}, Buckets: p.Buckets, Keyring: func() *vclock.Keyring { return p.tokens },
 		Audit: log, HotKeys: new(hotkeys.Tracker),

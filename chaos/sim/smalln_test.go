@@ -9,12 +9,12 @@ import (
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/collections"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/internal/rebalance"
-	"github.com/starling-kv/starling/internal/redis"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/core"
 )
@@ -368,7 +368,7 @@ func TestDropFinishesAFailedDelete(t *testing.T) {
 			mutate(kv.VerbSet, quorum.All)
 			narrowScene{director: s.director}.cutBetween([]*machine{s.holder}, s.others[:2])
 			mutate(kv.VerbRemove, quorum.One)
-			c := redis.Collections{Sampler: coordinator.Sampler{Coordinator: s.others[2].process.Coordinator()}}
+			c := collections.Store{Sampler: coordinator.Sampler{Coordinator: s.others[2].process.Coordinator()}}
 			s.runStep("drop", func(ctx context.Context) error {
 				page, err := c.List(ctx, coordinator.List{Bucket: s.key.Bucket, Sweep: new(coordinator.Sweep), PartlyRemoved: true})
 				for i := 0; i < len(page.Keys) && err == nil; i++ {

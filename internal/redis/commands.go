@@ -68,8 +68,6 @@ type (
 	Procedures = executor.Procedures
 	// Batch holds the pub/sub messages of one script or transaction.
 	Batch = executor.Batch
-	// Copier sends the procedures that copies, restores, exports and imports need.
-	Copier = executor.Copier
-	// Collections reads and deletes collections atomically, for the HTTP API.
-	Collections = executor.Collections
+	// QueueTransfer exports and imports lists and streams.
+	QueueTransfer = executor.QueueTransfer
 )

@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
+	"github.com/starling-kv/starling/coordinator/collections"
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/secret"
@@ -383,7 +384,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		SmallN: c.smallN, CountLocalKeys: c.replica.CountKeys, CheckDefaultN: c.opts.CheckDefaultN, FindLinkMode: c.findLinkMode,
 		Space: spaceChecker{c}, LastLossTime: c.ledger.LastLossTime, CommitTime: c.store.CommitTime, MaxHedgeDelay: c.opts.MaxHedgeDelay,
 		FenceBucket: func(ctx context.Context, name string) error { return c.migrator.FenceBucket(ctx, name) },
-	}, wholekey.Runner{Next: atomicbatch.Runner{Next: c.opts.Runner}})
+	}, wholekey.Runner{Next: atomicbatch.Runner{Next: collections.Runner{Next: c.opts.Runner}}})
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.connectProtocols()
 	c.initLinks()

@@ -19,6 +19,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/atomicbatch"
+	"github.com/starling-kv/starling/coordinator/collections"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/redis"
@@ -201,9 +202,9 @@ func (c *cluster) serve(m *member, hub *redis.Hub, waits *redis.Waits) {
 	})
 	keyring := vclock.NewKeyring(make([]byte, 32), []byte("cluster"), time.Now)
 	httpServer, err := api.New(api.Options{
-		KV: redis.Collections{Sampler: sampler}, BulkKV: sampler, Keys: n.KeyWriter(), Watch: n, Clock: n.Clock(),
-		Copy: n.KeyWriter().Copy, Delete: redis.Collections{Sampler: sampler}.Delete,
-		Atomic: atomicbatch.Sender{Coordinator: n.Coordinator()}.Send, Queues: redis.Copier{Procedures: n.Coordinator()},
+		KV: collections.Store{Sampler: sampler}, BulkKV: sampler, Keys: n.KeyWriter(), Watch: n, Clock: n.Clock(),
+		Copy: n.KeyWriter().Copy, Delete: collections.Store{Sampler: sampler}.Delete,
+		Atomic: atomicbatch.Sender{Coordinator: n.Coordinator()}.Send, Queues: redis.QueueTransfer{Procedures: n.Coordinator()},
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Backups: n.Backups(), Gate: gate, Audit: audit.New(log), Log: log,
 		Defaults: defaults, Timeout: defaults.Timeout, Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(),
 		Inspector: inspector{node: n}, Repairs: repairReports{node: n},

@@ -103,7 +103,7 @@ func smallNBugs() []plantedBug {
 		{
 			name: "a drop skips a partly deleted collection", breaks: "a successful drop leaves no key",
 			pkg: "./chaos/sim", test: "TestDropFinishesAFailedDelete",
-			file: "internal/redis/executor/collections.go",
+			file: "coordinator/collections/store.go",
 			old:  "t.IsInDoubt && !c.hasHomes(key)",
 			new:  "false",
 		},

@@ -20,6 +20,23 @@ func TestTree(t *testing.T) {
 	}
 }
 
+// The coordinator divides internal/ into a low and a high group.
+func TestInternalGroups(t *testing.T) {
+	rankOf := func(path string) int {
+		return dataPath[slices.IndexFunc(dataPath, func(l layer) bool { return l.path == path })].rank
+	}
+	for _, l := range lowInternal {
+		if l.rank >= rankOf("coordinator/message") {
+			t.Errorf("%s is not below the coordinator: lower its rank, or move it to highInternal", l.path)
+		}
+	}
+	for _, l := range highInternal {
+		if l.rank <= rankOf("coordinator") {
+			t.Errorf("%s is not above the coordinator: raise its rank, or move it to lowInternal", l.path)
+		}
+	}
+}
+
 func reportViolations(t *testing.T, file string) {
 	t.Helper()
 	text, err := os.ReadFile(file)
@@ -91,6 +108,7 @@ func TestCheck(t *testing.T) {
 		{"upward from a subfolder", "kv/kvtest/a.go", `import _ "` + here + `ring"`, []rule{upward}},
 		{"upward under another name", "vclock/a.go", `import k "` + here + `kv"; var _ k.NodeID`, []rule{upward}},
 		{"Redis in the coordinator", "coordinator/wholekey/a.go", `import _ "` + here + `internal/redis/hyperloglog"`, []rule{upward}},
+		{"Redis in the HTTP API", "node/api/data/a.go", `import _ "` + here + `internal/redis"`, []rule{upward}},
 		{"Redis in the peer protocol", "node/peer/a.go", `import _ "` + here + `internal/redis/lua"`, []rule{upward}},
 		{"Redis in backups", "node/backups/a.go", `import _ "` + here + `internal/redis/proto"`, []rule{upward}},
 		{"sideways between repairs", "hints/a.go", `import _ "` + here + `readrepair"`, []rule{sideways}},

@@ -1,5 +1,7 @@
 package layers
 
+import "slices"
+
 const module = "github.com/starling-kv/starling"
 
 // A layer is a folder with a rank. It may import only layers of a lower rank.
@@ -12,11 +14,13 @@ type layer struct {
 	only []string // if not nil, the layer may import only these layers and the standard library
 }
 
-var layers = []layer{
+var layers = slices.Concat(lowInternal, dataPath, highInternal, nodeAndPrograms)
+
+// lowInternal holds the packages of internal/ that lie below the coordinator, and know nothing of requests.
+var lowInternal = []layer{
 	{path: "internal/base/wire", rank: 0, pure: true},
 	{path: "internal/base/invariant", rank: 0, pure: true},
 	{path: "internal/base/workerpool", rank: 0},
-	{path: "node/internal/bufpool", rank: 0},
 	{path: "internal/base/deadline", rank: 0},
 	{path: "internal/base/bytesize", rank: 0},
 	{path: "internal/base/writeclock", rank: 0},
@@ -26,7 +30,6 @@ var layers = []layer{
 	{path: "internal/netio/preauth", rank: 0},
 	{path: "internal/netio/rawconn", rank: 0},
 	{path: "internal/base/fairshare", rank: 0},
-	{path: "internal/diagnostics/background", rank: 5},
 	{path: "internal/diagnostics/logqueue", rank: 0},
 	{path: "internal/base/fdlimit", rank: 0},
 	{path: "internal/base/notify", rank: 0},
@@ -36,52 +39,50 @@ var layers = []layer{
 	{path: "internal/dev/releasedata", rank: 0},
 	{path: "internal/dev/sampledata", rank: 0},
 	{path: "internal/dev/docstest", rank: 0},
-	{path: "node/internal/filewatch", rank: 0},
+	{path: "internal/auth/bearer", rank: 0},
+	{path: "internal/auth/secretfile", rank: 0},
+	{path: "internal/diagnostics/background", rank: 5},
 	{path: "internal/netio/tlsport", rank: 10},
 	{path: "internal/netio/listener", rank: 10},
 	{path: "internal/netio/delay", rank: 10},
-	{path: "internal/auth/bearer", rank: 0},
-	{path: "internal/auth/secretfile", rank: 0},
-
 	{path: "internal/base/budget", rank: 10},
 	{path: "internal/tablesync", rank: 10, pure: true},
 	{path: "internal/auth/secret", rank: 10, pure: true},
-	{path: "vclock", rank: 10, pure: true},
-	{path: "merkle", rank: 10, pure: true},
 	{path: "internal/chunklist", rank: 10, pure: true},
-
-	{path: "kv", rank: 20, pure: true},
-
-	{path: "ring", rank: 30, pure: true},
 	{path: "internal/release", rank: 25, pure: true},
+	{path: "internal/diagnostics/trace", rank: 25},
 	{path: "internal/bucket", rank: 30, pure: true},
 	{path: "internal/auth/access", rank: 30, pure: true},
 	{path: "internal/diagnostics/whatif", rank: 30, pure: true},
-	{path: "internal/exportfile", rank: 35, pure: true},
-	{path: "internal/diagnostics/trace", rank: 25},
-	{path: "merkle/segment", rank: 25},
 	{path: "internal/diagnostics/slowlog", rank: 30},
 	{path: "internal/diagnostics/hotkeys", rank: 30},
 	{path: "internal/pubsub", rank: 30},
 	{path: "internal/diagnostics/repairlog", rank: 30},
-
-	{path: "internal/base/broadcast", rank: 40},
-	{path: "internal/auth/audit", rank: 40},
-	{path: "hints", rank: 40},
-	{path: "readrepair", rank: 40},
-	{path: "antientropy", rank: 40},
-	{path: "internal/session", rank: 40},
-	{path: "internal/recovery", rank: 40},
+	{path: "internal/exportfile", rank: 35, pure: true},
 	{path: "internal/bucket/smalln", rank: 35, pure: true},
 	{path: "internal/setting", rank: 35, pure: true},
 	{path: "internal/reap/pledge", rank: 35, pure: true},
+	{path: "internal/base/broadcast", rank: 40},
+	{path: "internal/auth/audit", rank: 40},
+	{path: "internal/session", rank: 40},
+	{path: "internal/recovery", rank: 40},
 	{path: "internal/reap", rank: 40},
 	{path: "internal/rebalance", rank: 40},
 	{path: "internal/rebalance/cleanup", rank: 40},
-
 	{path: "internal/backup", rank: 40, pure: true},
 	{path: "internal/backup/repository", rank: 50},
+}
 
+// dataPath holds the data types, the repair packages and the coordinator.
+var dataPath = []layer{
+	{path: "vclock", rank: 10, pure: true},
+	{path: "merkle", rank: 10, pure: true},
+	{path: "kv", rank: 20, pure: true},
+	{path: "merkle/segment", rank: 25},
+	{path: "ring", rank: 30, pure: true},
+	{path: "hints", rank: 40},
+	{path: "readrepair", rank: 40},
+	{path: "antientropy", rank: 40},
 	{path: "coordinator/internal/coordtest", rank: 40},
 	{path: "coordinator/quorum", rank: 50, pure: true},
 	{path: "coordinator/message", rank: 60, pure: true},
@@ -92,38 +93,28 @@ var layers = []layer{
 	{path: "coordinator/internal/procedure", rank: 93},
 	{path: "coordinator/internal/home", rank: 100},
 	{path: "coordinator", rank: 110},
-
-	{path: "internal/recovery/quarantine", rank: 120},
 	{path: "coordinator/scan", rank: 115},
 	{path: "coordinator/txn", rank: 120},
 	{path: "coordinator/atomicbatch", rank: 120},
 	{path: "coordinator/wholekey", rank: 120},
+	{path: "coordinator/collections", rank: 125},
+}
+
+// highInternal holds the packages of internal/ that are built on the coordinator or on parts of the node. Redis ranks above the HTTP
+// API, the peer protocol and backups, so none of them can import it.
+var highInternal = []layer{
+	{path: "internal/recovery/quarantine", rank: 120},
 	{path: "internal/link", rank: 120},
+	{path: "internal/watch", rank: 120},
 	{path: "internal/link/linkhttp", rank: 127},
 	{path: "internal/link/setup", rank: 127},
+	{path: "internal/tablesync/syncer", rank: 132},
 	{path: "internal/backup/cluster", rank: 135},
 	{path: "internal/backup/rewind", rank: 135},
-	{path: "internal/watch", rank: 120},
-
-	{path: "node/console", rank: 0, pure: true},
-	{path: "node/storage", rank: 130},
-	{path: "node/transport", rank: 130},
-	{path: "node/membership", rank: 130},
-	{path: "node/peer", rank: 130},
-	{path: "node/replica", rank: 130},
-	{path: "node/api", rank: 130},
-	{path: "node/certificate", rank: 130},
-
-	{path: "internal/tablesync/syncer", rank: 132},
 	{path: "internal/bucket/migration", rank: 135},
 	{path: "internal/bucket/smalln/tracker", rank: 135},
 	{path: "internal/reap/pledge/keeper", rank: 135},
 	{path: "internal/diagnostics/doctor", rank: 135, pure: true},
-	{path: "node/backups", rank: 135},
-	{path: "node/usage", rank: 135},
-	{path: "node/usage/totals", rank: 135},
-
-	// Redis ranks above the coordinator, the peer protocol and backups, so none of them can import it.
 	{path: "internal/redis/costtest", rank: 140},
 	{path: "internal/redis/hyperloglog", rank: 140, pure: true},
 	{path: "internal/redis/lua", rank: 141},
@@ -139,7 +130,28 @@ var layers = []layer{
 	{path: "internal/redis/datatypes", rank: 145},
 	{path: "internal/redis/executor", rank: 146},
 	{path: "internal/redis", rank: 147},
+	{path: "internal/dev/devcluster", rank: 163},
+	{path: "internal/dev/rig", rank: 166},
+	{path: "internal/redis/resptest", rank: 170},
+	{path: "internal/dev/typecheck", rank: 170, only: []string{}},
+	{path: "internal/dev/layers", rank: 170, only: []string{"kv", "internal/dev/docstest"}},
+}
 
+// nodeAndPrograms holds the parts of a node, the clients, and the programs.
+var nodeAndPrograms = []layer{
+	{path: "node/internal/bufpool", rank: 0},
+	{path: "node/internal/filewatch", rank: 0},
+	{path: "node/console", rank: 0, pure: true},
+	{path: "node/storage", rank: 130},
+	{path: "node/transport", rank: 130},
+	{path: "node/membership", rank: 130},
+	{path: "node/peer", rank: 130},
+	{path: "node/replica", rank: 130},
+	{path: "node/api", rank: 130},
+	{path: "node/certificate", rank: 130},
+	{path: "node/backups", rank: 135},
+	{path: "node/usage", rank: 135},
+	{path: "node/usage/totals", rank: 135},
 	{path: "node/internal/health", rank: 150},
 	{path: "node/core", rank: 150},
 	{path: "node/standby", rank: 155},
@@ -149,19 +161,12 @@ var layers = []layer{
 		"client/clienttest",
 	}},
 	{path: "client/clienttest", rank: 160},
-
-	{path: "internal/dev/devcluster", rank: 163},
-	{path: "internal/dev/rig", rank: 166},
-
-	{path: "cmd", rank: 180},
 	{path: "bench", rank: 170},
-	{path: "node/growthtest", rank: 180},
-	{path: "internal/redis/resptest", rank: 170},
 	{path: "chaos", rank: 170},
 	{path: "clients", rank: 170},
 	{path: "docs/examples", rank: 170},
-	{path: "internal/dev/typecheck", rank: 170, only: []string{}},
-	{path: "internal/dev/layers", rank: 170, only: []string{"kv", "internal/dev/docstest"}},
+	{path: "cmd", rank: 180},
+	{path: "node/growthtest", rank: 180},
 }
 
 // allowedPeers lists the imports that are allowed between layers of the same rank.
@@ -181,7 +186,7 @@ type rule struct {
 var (
 	unranked = rule{
 		name: "folder without a rank",
-		why:  "give it one in the table layers of internal/dev/layers/rules_test.go",
+		why:  "give it one in a table of internal/dev/layers/rules_test.go",
 	}
 	upward = rule{
 		name: "upward import",

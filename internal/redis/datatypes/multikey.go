@@ -1,7 +1,6 @@
 package datatypes
 
 import (
-	"math"
 	"slices"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -70,7 +69,7 @@ var MultiKeyCommands = []command.Spec{
 // copyContents replaces the destination key with a copy of the source key. It reports whether the source
 // exists, and changes nothing otherwise.
 func copyContents(c *command.Call, to, from kv.Key) (exists bool, err error) {
-	ops, _, err := c.ReadContents(from, coordinator.Item{}, math.MaxInt)
+	ops, err := c.ReadContents(from)
 	if err != nil || len(ops) == 0 {
 		return false, err
 	}

@@ -4,7 +4,7 @@
 // A [Procedure] is one command or script, or an internal request such as a transaction, a series of pipelined
 // commands, or an attempt of a blocking command. The package defines the wire formats of procedures and their
 // results, which must stay compatible with the previous release. It also holds the wait queues of blocked clients, and
-// the [Copier], which also exports and imports lists and streams.
+// [QueueTransfer], which exports and imports lists and streams.
 //
 // # Invariants
 //

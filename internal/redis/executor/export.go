@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"math"
 	"strings"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -24,6 +23,9 @@ const (
 	procImport = "\x00import"
 )
 
+// QueueTransfer exports and imports lists and streams. Only Redis commands can use these types, so their format is defined here.
+type QueueTransfer struct{ Procedures }
+
 // exportStep is both the request and the reply of procExport.
 type exportStep struct {
 	Kind kv.ItemKind         `json:"kind"`
@@ -33,7 +35,7 @@ type exportStep struct {
 
 // ExportQueue reads one line of a list or stream atomically, and returns the position of the next. The line
 // has no type if there is nothing to export.
-func (c Copier) ExportQueue(
+func (c QueueTransfer) ExportQueue(
 	ctx context.Context, key kv.Key, kind kv.ItemKind, at exportfile.Position,
 ) (exportfile.Line, exportfile.Position, error) {
 	var out exportStep
@@ -42,13 +44,13 @@ func (c Copier) ExportQueue(
 }
 
 // ImportQueue adds one line to a list or stream atomically. It is safe to repeat.
-func (c Copier) ImportQueue(ctx context.Context, key kv.Key, line *exportfile.Line) error {
+func (c QueueTransfer) ImportQueue(ctx context.Context, key kv.Key, line *exportfile.Line) error {
 	return c.runJSON(ctx, key, procImport, line, &struct{}{})
 }
 
 // BuildQueue returns the items of the list or stream that the lines describe. It imports them into a write buffer that is
 // never committed, so it stores nothing.
-func (Copier) BuildQueue(ctx context.Context, key kv.Key, clock *kv.Clock, lines []*exportfile.Line) ([]kv.Op, error) {
+func (QueueTransfer) BuildQueue(ctx context.Context, key kv.Key, clock *kv.Clock, lines []*exportfile.Line) ([]kv.Op, error) {
 	e := &execution{
 		Runner: &Runner{env: &command.Env{MaxValue: MaxValueBytes, Clock: clock}},
 		now:    clock.Now(), bucket: key.Bucket, buffer: txn.New(missingKey{}, key, clock),
@@ -58,8 +60,7 @@ func (Copier) BuildQueue(ctx context.Context, key kv.Key, clock *kv.Clock, lines
 			return nil, &kv.Error{Code: kv.CodePrecondition, Message: strings.TrimPrefix(err.Error(), "ERR ")}
 		}
 	}
-	ops, _, err := e.newCall(ctx, Procedure{}).ReadContents(key, kv.Item{}, math.MaxInt)
-	return ops, err
+	return e.newCall(ctx, Procedure{}).ReadContents(key)
 }
 
 // missingKey is a [txn.Source] without data. A write buffer calls only Open on such a source until it commits.
@@ -69,12 +70,16 @@ func (missingKey) Open(context.Context) (coordinator.KeyState, error) {
 	return coordinator.KeyState{}, nil
 }
 
-func (c Copier) runJSON(ctx context.Context, key kv.Key, name string, in, out any) error {
+func (c QueueTransfer) runJSON(ctx context.Context, key kv.Key, name string, in, out any) error {
 	body, err := exportfile.Encode(in)
 	if err != nil {
 		return err
 	}
-	reply, err := c.runProcedure(ctx, key, name, body)
+	p := Procedure{Args: [][]byte{[]byte(name), []byte(key.Name), body}}
+	reply, err := c.Run(ctx, coordinator.Procedure{Key: key, Body: p.Encode()})
+	if err == nil {
+		reply, _, _, err = DecodeResult(reply)
+	}
 	if err != nil {
 		return err
 	}
@@ -126,4 +131,13 @@ func (e *execution) exportLine(c *command.Call) ([]byte, error) {
 		}
 	}
 	return exportfile.Encode(exportStep{Line: line, At: next})
+}
+
+// readDigest returns the 8 bytes by which a reader of several parts detects a change of the key.
+func (e *execution) readDigest(ctx context.Context, key kv.Key) ([]byte, error) {
+	t, err := e.txn.At(key)
+	if err != nil {
+		return nil, err
+	}
+	return t.AppendDigest(ctx, nil)
 }

@@ -1,11 +1,22 @@
 package executor
 
 import (
+	"context"
 	"encoding/binary"
 	"slices"
 
+	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/base/wire"
 )
+
+// Procedures runs commands, scripts and transactions atomically at their key's home, the replica that orders
+// its writes. The coordinator implements it.
+type Procedures interface {
+	Run(ctx context.Context, p coordinator.Procedure) (reply []byte, err error)
+	// ProceduresPerKey returns how many forwarded commands (procedures) a node should have in flight for one
+	// key.
+	ProceduresPerKey() int
+}
 
 // Procedure is a Redis command or internal request (such as [ProcExec]) that is sent to run atomically at its
 // key's home, the replica that orders the key's writes.
@@ -28,17 +39,13 @@ func (p Procedure) Encode() []byte {
 }
 
 // These are the names of internal commands that nodes send to each other. They are not in the command table,
-// so no client can call them.
+// so no client can call them. Package collections uses further names of this form.
 const (
 	ProcWatch = "\x00watch" // for WATCH: returns a digest of the state of each key in its arguments
 	ProcExec  = "\x00exec"  // runs a transaction; its arguments are the encoded watched keys (may be empty) and the commands
-	procRead  = "\x00read"  // reads the contents of a key; see runRead
-	procWrite = "\x00write" // applies operations to a key; see runWrite
 
-	procSnapshot   = "\x00snapshot"   // runs a command that reads any amount of data; see [ReadAtHome]
-	procReplyPart  = "\x00part"       // returns the next part of a reply to procSnapshot
-	procItems      = "\x00items"      // reads a page of a collection, or counts it; see [Collections]
-	procClearKinds = "\x00clearkinds" // removes some of a key's collections; see [Collections.Clear]
+	procSnapshot  = "\x00snapshot" // runs a command that reads any amount of data; see [ReadAtHome]
+	procReplyPart = "\x00part"     // returns the next part of a reply to procSnapshot
 )
 
 // These limits apply when a [Procedure] is decoded.

@@ -220,18 +220,9 @@ func (e *execution) runProcedure(ctx context.Context, p Procedure) (reply []byte
 		return reply, false, err
 	case procReplyPart:
 		return e.parked.takePart(p.Args[1]), false, nil
-	case procItems, procClearKinds:
-		return e.runCollectionRequest(ctx, p)
 	case procExport, procImport:
 		e.needsSpace = e.needsSpace || string(p.Args[0]) == procImport
 		return e.runTransfer(ctx, p)
-	case procRead:
-		reply, err = e.runRead(ctx, p.Args[1:])
-		return reply, err != nil, err
-	case procWrite:
-		e.needsSpace = true
-		reply, err = e.runWrite(ctx, p.Args[1:])
-		return reply, err != nil, err
 	}
 	return e.runCommand(ctx, p)
 }

@@ -1,4 +1,4 @@
-package executor
+package collections
 
 import (
 	"cmp"
@@ -13,30 +13,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Procedures runs commands, scripts and transactions atomically at their key's home, the replica that orders
-// its writes. The coordinator implements it.
-type Procedures interface {
-	Run(ctx context.Context, p coordinator.Procedure) (reply []byte, err error)
-	// ProceduresPerKey returns how many forwarded commands (procedures) a node should have in flight for one
-	// key.
-	ProceduresPerKey() int
-}
-
-// Copier sends the procedures that copies, restores, exports and imports need. It implements [wholekey.Procedures].
-type Copier struct {
-	Procedures
-
-	options coordinator.Options // those of the current call
-}
+// Copier sends the procedures that copies and restores need in a linearizable bucket. It implements [wholekey.Procedures].
+type Copier struct{ Coordinator *coordinator.Coordinator }
 
 // FillKey implements [wholekey.Procedures].
 func (c Copier) FillKey(ctx context.Context, o coordinator.Options, key kv.Key, ops []kv.Op, isFirst bool) (bool, error) {
-	c.options = o
 	when := writeNext
 	if isFirst {
 		when = writeFirst
 	}
-	reply, err := c.runProcedure(ctx, key, procWrite, []byte(when), message.AppendOps(nil, ops))
+	reply, err := c.runProcedure(ctx, o, key, procWrite, []byte(when), message.AppendOps(nil, ops))
 	return err == nil && reply[0] == 1, err
 }
 
@@ -46,9 +32,8 @@ const maxReadAttempts = 10
 
 // ReadKey implements [wholekey.Procedures].
 func (c Copier) ReadKey(ctx context.Context, o coordinator.Options, key kv.Key) (k wholekey.Contents, err error) {
-	c.options = o
 	for range maxReadAttempts {
-		k, same, err := c.readOnce(ctx, key)
+		k, same, err := c.readOnce(ctx, o, key)
 		if err != nil || same {
 			return k, err
 		}
@@ -58,10 +43,10 @@ func (c Copier) ReadKey(ctx context.Context, o coordinator.Options, key kv.Key) 
 }
 
 // readOnce reads the contents of a key in parts, and reports whether the key stayed the same meanwhile.
-func (c Copier) readOnce(ctx context.Context, key kv.Key) (k wholekey.Contents, same bool, err error) {
+func (c Copier) readOnce(ctx context.Context, o coordinator.Options, key kv.Key) (k wholekey.Contents, same bool, err error) {
 	var state uint64
 	for from := (coordinator.Item{}); ; {
-		reply, err := c.runProcedure(ctx, key, procRead, []byte{byte(from.Kind)}, []byte(from.Name))
+		reply, err := c.runProcedure(ctx, o, key, procRead, []byte{byte(from.Kind)}, []byte(from.Name))
 		if err != nil {
 			return k, false, err
 		}
@@ -101,15 +86,11 @@ func addToContents(k *wholekey.Contents, op kv.Op) {
 	}
 }
 
-// runProcedure runs the named internal command at the key's home (the replica that orders its writes), with
-// the key's name as the first argument.
-func (c Copier) runProcedure(ctx context.Context, key kv.Key, name string, args ...[]byte) ([]byte, error) {
-	p := Procedure{Args: append([][]byte{[]byte(name), []byte(key.Name)}, args...)}
-	reply, err := c.Run(ctx, coordinator.Procedure{Options: c.options, Key: key, Body: p.Encode()})
-	if err == nil {
-		reply, _, _, err = DecodeResult(reply)
-	}
-	if err == nil && len(reply) == 0 {
+// runProcedure sends the named request to the key's home, with the key's name as the first argument.
+func (c Copier) runProcedure(ctx context.Context, o coordinator.Options, key kv.Key, name string, args ...[]byte) ([]byte, error) {
+	body := encodeRequest(name, append([][]byte{[]byte(key.Name)}, args...)...)
+	reply, err := c.Coordinator.Run(ctx, coordinator.Procedure{Options: o, Key: key, Body: body})
+	if reply = trimAcks(reply); err == nil && len(reply) == 0 {
 		err = wire.ErrBadValue
 	}
 	return reply, err
@@ -121,32 +102,23 @@ func (c Copier) runProcedure(ctx context.Context, key kv.Key, name string, args 
 // replies. A message between nodes has room for this much plus one value of the maximum size.
 const maxReadBytes = 8 << 20
 
-// runRead returns a digest of a key's state, followed by the next part of its contents. A caller that reads
-// several parts compares the digests to detect that the key has changed in between.
-func (e *execution) runRead(ctx context.Context, args [][]byte) (reply []byte, err error) {
-	key, from := kv.Key{Bucket: e.bucket, Name: string(args[0])}, coordinator.Item{Kind: kv.ItemKind(args[1][0]), Name: string(args[2])}
-	ops, next, err := e.newCall(ctx, Procedure{Args: args}).ReadContents(key, from, maxReadBytes)
+// readPart returns a digest of the key's state, followed by the part of its contents that begins at the given item. A caller that
+// reads several parts compares the digests to detect that the key has changed in between.
+func (e *execution) readPart(ctx context.Context, kind, name []byte) (reply []byte, err error) {
+	from := coordinator.Item{Kind: kv.ItemKind(wire.NewReader(kind).Byte()), Name: string(name)}
+	ops, next, err := ReadContents(ctx, e.buffer, e.txn.Key, from, maxReadBytes)
 	if err != nil {
 		return nil, err
 	}
 	state := make([]byte, 8)
 	if from.Kind != 0 || next.Kind != 0 {
-		if state, err = e.readDigest(ctx, key); err != nil {
+		if state, err = e.txn.AppendDigest(ctx, nil); err != nil {
 			return nil, err
 		}
 	}
 	reply = append(wire.AppendBool(nil, true), state...)
 	reply = wire.AppendString(append(reply, byte(next.Kind)), next.Name)
 	return message.AppendOps(reply, ops), nil
-}
-
-// readDigest returns the 8 bytes by which a reader of several parts detects a change of the key.
-func (e *execution) readDigest(ctx context.Context, key kv.Key) ([]byte, error) {
-	t, err := e.txn.At(key)
-	if err != nil {
-		return nil, err
-	}
-	return t.AppendDigest(ctx, nil)
 }
 
 // Copying a large key takes several writes, and the destination is marked as partly copied until the last
@@ -159,14 +131,14 @@ const (
 	writeNext  = "next"
 )
 
-// runWrite performs one write of a key copy. Its arguments are the key, the write mode and the encoded
-// operations. The reply says whether anything was written. It never overwrites data that clients have
-// written to the destination.
-func (e *execution) runWrite(ctx context.Context, args [][]byte) (reply []byte, err error) {
-	key := kv.Key{Bucket: e.bucket, Name: string(args[0])}
-	ops, err := message.DecodeOps(args[2])
+// writePart performs one write of a key's copy. The reply says whether anything was written. It never overwrites data that clients
+// have written to the destination.
+func (e *execution) writePart(ctx context.Context, mode string, encodedOps []byte) (reply []byte, err error) {
+	key := e.txn.Key
+	e.addsData = true
+	ops, err := message.DecodeOps(encodedOps)
 	if err == nil {
-		ops, err = e.missingItemOps(ctx, key, ops, string(args[1]) == writeFirst)
+		ops, err = e.missingItemOps(ctx, key, ops, mode == writeFirst)
 	}
 	if err != nil || len(ops) == 0 {
 		return wire.AppendBool(nil, false), err
