@@ -78,8 +78,8 @@ func (h *HTTP) openConn(ctx context.Context, i int) (*httpConn, error) {
 		return nil, err
 	}
 	c := &httpConn{
-		HTTP: h, socket: newSocket(nc, h.Timeout),
-		path: " /kv/" + h.Bucket + "/", readSuffix: h.requestSuffix(u.Host, h.Query), writeSuffix: h.requestSuffix(u.Host, h.Query, h.WriteQuery),
+		HTTP: h, socket: newSocket(nc, h.Timeout), path: " /v1/kv/" + h.Bucket + "/",
+		readSuffix: h.requestSuffix(u.Host, h.Query), writeSuffix: h.requestSuffix(u.Host, h.Query, h.WriteQuery),
 	}
 	return c, nil
 }

@@ -58,28 +58,28 @@ func TestHTTP(t *testing.T) {
 	}{
 		"get": {
 			do: get, status: 200, header: map[string]string{headerContext: "tok2"}, body: "value",
-			requested: "GET|/kv/b/k1|||", want: Reply{Found: true, Siblings: 1, Token: []byte("tok2")},
+			requested: "GET|/v1/kv/b/k1|||", want: Reply{Found: true, Siblings: 1, Token: []byte("tok2")},
 		},
-		"get missing key":  {do: get, status: 404, requested: "GET|/kv/b/k1|||", want: Reply{Siblings: 1}},
-		"get with a query": {h: query, do: get, status: 200, requested: "GET|/kv/b/k1?r=2|||", want: Reply{Found: true, Siblings: 1}},
+		"get missing key":  {do: get, status: 404, requested: "GET|/v1/kv/b/k1|||", want: Reply{Siblings: 1}},
+		"get with a query": {h: query, do: get, status: 200, requested: "GET|/v1/kv/b/k1?r=2|||", want: Reply{Found: true, Siblings: 1}},
 		"get with a header": {
 			h: HTTP{Headers: []string{"User-Agent: test"}}, do: get, status: 200,
-			requested: "GET|/kv/b/k1|||test", want: Reply{Found: true, Siblings: 1},
+			requested: "GET|/v1/kv/b/k1|||test", want: Reply{Found: true, Siblings: 1},
 		},
 		"get of siblings": {
 			do: get, status: 300, header: map[string]string{headerSiblings: "3"},
-			requested: "GET|/kv/b/k1|||", want: Reply{Found: true, Siblings: 3},
+			requested: "GET|/v1/kv/b/k1|||", want: Reply{Found: true, Siblings: 3},
 		},
-		"put": {do: put, status: 204, requested: "PUT|/kv/b/k1|tok||value", want: Reply{Found: true, Siblings: 1}},
+		"put": {do: put, status: 204, requested: "PUT|/v1/kv/b/k1|tok||value", want: Reply{Found: true, Siblings: 1}},
 		"put with all options": {
 			h: query, do: put, status: 204,
-			requested: "PUT|/kv/b/k1?r=2&sync=true|tok|id|value", want: Reply{Found: true, Siblings: 1},
+			requested: "PUT|/v1/kv/b/k1?r=2&sync=true|tok|id|value", want: Reply{Found: true, Siblings: 1},
 		},
 		"refused": {
 			do: put, status: 503, body: `{"code":"overloaded"}`,
-			requested: "PUT|/kv/b/k1|tok||value", err: "the server responded with 503 overloaded",
+			requested: "PUT|/v1/kv/b/k1|tok||value", err: "the server responded with 503 overloaded",
 		},
-		"error without JSON": {do: get, status: 500, body: `oops`, requested: "GET|/kv/b/k1|||", err: "the server responded with 500"},
+		"error without JSON": {do: get, status: 500, body: `oops`, requested: "GET|/v1/kv/b/k1|||", err: "the server responded with 500"},
 	} {
 		requested, got, err := roundTrip(t, &tt.h, tt.status, tt.header, tt.body, tt.do)
 		if requested != tt.requested {

@@ -39,8 +39,8 @@ func breakDisk(n *clustertest.Node, disk *rig.Disk, state string) {
 		n.T.Fatal(err)
 	}
 	clustertest.Await(n.T, "the store of "+n.Name+" is "+state, func() bool {
-		clustertest.Send(http.MethodPut, n.Listen, "/kv/probes/k?overwrite=true", "causes a sync")
-		_, text := clustertest.Send(http.MethodGet, n.Admin, "/cluster", "")
+		clustertest.Send(http.MethodPut, n.Listen, "/v1/kv/probes/k?overwrite=true", "causes a sync")
+		_, text := clustertest.Send(http.MethodGet, n.Admin, "/v1/cluster", "")
 		return strings.Contains(text, `"store":"`+state+`"`)
 	})
 }
@@ -79,7 +79,7 @@ func checkBackupWithUnwritableDisks(t *testing.T, state string, linearizable boo
 	writeKeys := func(value, w string, count int) {
 		for i := range count {
 			clustertest.Await(t, "a write succeeds", func() bool {
-				status, _ := clustertest.Send(http.MethodPut, nodes[0].Listen, fmt.Sprintf("/kv/b/%d?overwrite=true&w=%s", i, w), value)
+				status, _ := clustertest.Send(http.MethodPut, nodes[0].Listen, fmt.Sprintf("/v1/kv/b/%d?overwrite=true&w=%s", i, w), value)
 				return status == http.StatusNoContent
 			})
 		}
@@ -113,7 +113,7 @@ func backUpAndRestore(c *clustertest.Cluster, keys int) (out string, values map[
 	}
 	values = make(map[string]int)
 	for i := range keys {
-		if status, value := clustertest.Send(http.MethodGet, target.Listen, fmt.Sprintf("/kv/b/%d", i), ""); status == http.StatusOK {
+		if status, value := clustertest.Send(http.MethodGet, target.Listen, fmt.Sprintf("/v1/kv/b/%d", i), ""); status == http.StatusOK {
 			values[value]++
 		}
 	}

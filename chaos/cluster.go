@@ -25,7 +25,7 @@ import (
 // fields from name through inFlight. The other fields belong to the goroutine that injects faults.
 type host struct {
 	name, url string
-	admin     string // URL of the admin port; empty if the chaos run has no access to it
+	admin     string // base URL of the admin routes, including /v1; empty if the chaos run has no access to it
 	redis     string // address of the Redis port, on the node's loopback interface
 	client    *client.Client
 	serving   atomic.Bool   // whether the workloads send requests to the node
@@ -93,7 +93,9 @@ func (t *tester) startLocalCluster(ctx context.Context, kinds []schedule.Kind) (
 
 func (t *tester) addHost(ctx context.Context, index int, disk bool) (err error) {
 	n := t.nodeAddresses(index)
-	h := &host{name: n.Name, url: "http://" + n.Listen, admin: "http://" + n.Admin, redis: n.Redis, index: index, member: index < t.Nodes}
+	h := &host{
+		name: n.Name, url: "http://" + n.Listen, admin: "http://" + n.Admin + "/v1", redis: n.Redis, index: index, member: index < t.Nodes,
+	}
 	t.hosts = append(t.hosts, h)
 	if disk {
 		h.disk, err = rig.NewDisk(ctx, filepath.Dir(t.dataDir(h)), t.Filesystem, t.DiskMB*1e6)
@@ -277,7 +279,7 @@ func (t *tester) discoverStaging(ctx context.Context) error {
 // adminURL returns the base URL for admin requests to the named member, or "" if the run has none.
 func (t *tester) adminURL(name string) string {
 	if t.Staging != nil && t.Staging.Admin != "" {
-		return t.Staging.Admin + "/node/" + name
+		return t.Staging.Admin + "/v1/node/" + name
 	}
 	for _, h := range t.hosts {
 		if h.name == name {

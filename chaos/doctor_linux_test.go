@@ -109,7 +109,7 @@ func (c *doctorCluster) testNodeDown(t *testing.T) {
 	// The next fault could interrupt the collection, and testQuarantine counts the records that remain.
 	took := clustertest.Await(t, "the tombstones are collected", func() bool {
 		return !slices.ContainsFunc(c.nodes, func(n *clustertest.Node) bool {
-			status, records := clustertest.Send(http.MethodGet, n.Admin, "/replica?partition=0-1023", "")
+			status, records := clustertest.Send(http.MethodGet, n.Admin, "/v1/replica?partition=0-1023", "")
 			return status != http.StatusOK || strings.Contains(records, "carts")
 		})
 	})

@@ -65,7 +65,7 @@ func (t *tester) getJSON(ctx context.Context, url string, into any) error {
 
 // fetchView returns the cluster status that the node h reports, and that node's own entry in it.
 func (t *tester) fetchView(ctx context.Context, h *host) (c schema.Cluster, self schema.Node, err error) {
-	if err := t.getJSON(ctx, h.url+"/cluster", &c); err != nil {
+	if err := t.getJSON(ctx, h.url+"/v1/cluster", &c); err != nil {
 		return c, self, err
 	}
 	at := slices.IndexFunc(c.Nodes, func(n schema.Node) bool { return n.Version != "" })

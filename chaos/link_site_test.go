@@ -262,7 +262,7 @@ func (m bucketModel) compareExport(export []byte) error {
 
 // countRecords returns how many values and tombstones with the prefix a node stores.
 func (s *linkSite) countRecords(n *clustertest.Node, prefix string) (all, withWriteID int) {
-	status, records := clustertest.Send(http.MethodGet, n.Admin, fmt.Sprint("/replica?partition=0-", s.partitions-1), "")
+	status, records := clustertest.Send(http.MethodGet, n.Admin, fmt.Sprint("/v1/replica?partition=0-", s.partitions-1), "")
 	if status != http.StatusOK {
 		s.T.Fatalf("broken: %s does not list its records: %d %s", n.Name, status, records)
 	}

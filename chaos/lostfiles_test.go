@@ -42,7 +42,7 @@ func TestLostFiles(t *testing.T) {
 		return status == http.StatusServiceUnavailable
 	})
 	for _, n := range nodes {
-		if status, _ := clustertest.Send(http.MethodPut, n.Listen, "/kv/carts/eve", "tea"); status < http.StatusInternalServerError {
+		if status, _ := clustertest.Send(http.MethodPut, n.Listen, "/v1/kv/carts/eve", "tea"); status < http.StatusInternalServerError {
 			t.Errorf("a write through %s got status %d", n.Name, status)
 		}
 	}
@@ -56,7 +56,7 @@ func TestLostFiles(t *testing.T) {
 	c.MustCLI(n1.URL, "cluster", "ok-to-stop", n1.Name, "--wait=60s")
 	n1.Kill()
 	for key, want := range map[string]string{"ann": "milk", "bob": "eggs"} {
-		if status, got := clustertest.Send(http.MethodGet, n2.Listen, "/kv/carts/"+key, ""); got != want {
+		if status, got := clustertest.Send(http.MethodGet, n2.Listen, "/v1/kv/carts/"+key, ""); got != want {
 			t.Errorf("%s without the intact node: %d %s", key, status, got)
 		}
 	}

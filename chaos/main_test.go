@@ -151,7 +151,7 @@ func (w *rawClient) send(ctx context.Context, node, method, path, body, id strin
 }
 
 func (w *rawClient) sendWithHeader(ctx context.Context, node, method, path, body string, header http.Header) reply {
-	req, err := http.NewRequestWithContext(context.WithoutCancel(ctx), method, node+path, strings.NewReader(body))
+	req, err := http.NewRequestWithContext(context.WithoutCancel(ctx), method, node+"/v1"+path, strings.NewReader(body))
 	if err != nil {
 		w.t.Error(err)
 		return reply{}

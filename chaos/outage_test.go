@@ -64,7 +64,7 @@ func TestPermanentOutage(t *testing.T) {
 // listStored returns the names for which a node stores a value or a tombstone.
 func listStored(n *clustertest.Node, names []string) []string {
 	n.T.Helper()
-	status, records := clustertest.Send(http.MethodGet, n.Admin, "/replica?partition=0-127", "")
+	status, records := clustertest.Send(http.MethodGet, n.Admin, "/v1/replica?partition=0-127", "")
 	if status != http.StatusOK {
 		n.T.Fatalf("broken: %s does not list its records: %d %s", n.Name, status, records)
 	}

@@ -41,7 +41,7 @@ func TestFailedNodesExitOnceTheCauseIsGone(t *testing.T) { //nolint:tparallel //
 		t.Run(name, func(t *testing.T) {
 			nodes := clustertest.New(t, founders, founders).StartFounders("--partitions=16")
 			put := func(n *clustertest.Node, key string) bool {
-				status, _ := clustertest.Send(http.MethodPut, n.Listen, "/kv/carts/"+key+"?overwrite=true", "milk")
+				status, _ := clustertest.Send(http.MethodPut, n.Listen, "/v1/kv/carts/"+key+"?overwrite=true", "milk")
 				return status == http.StatusNoContent
 			}
 			clustertest.Await(t, "a write succeeds", func() bool { return put(nodes[0], "ann") })
@@ -62,14 +62,14 @@ func TestFailedNodesExitOnceTheCauseIsGone(t *testing.T) { //nolint:tparallel //
 			}
 			nodes[0].Start()
 			clustertest.Await(t, "the only running node says what to do", func() bool {
-				_, text := clustertest.Send(http.MethodPut, nodes[0].Listen, "/kv/carts/eve?w=1", "tea")
+				_, text := clustertest.Send(http.MethodPut, nodes[0].Listen, "/v1/kv/carts/eve?w=1", "tea")
 				return strings.Contains(text, "starling cluster confirm-start")
 			})
 			for _, n := range nodes[1:] {
 				n.Start()
 			}
 			clustertest.Await(t, "the cluster has its data, and accepts writes", func() bool {
-				_, got := clustertest.Send(http.MethodGet, nodes[0].Listen, "/kv/carts/ann", "")
+				_, got := clustertest.Send(http.MethodGet, nodes[0].Listen, "/v1/kv/carts/ann", "")
 				return got == "milk" && put(nodes[0], "bob")
 			})
 		})

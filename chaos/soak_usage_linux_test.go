@@ -160,7 +160,7 @@ func (u usageSample) addNode(site *soakSite, n *clustertest.Node) (failures erro
 	if u[goroutineCount] += float64(count); count == 0 {
 		failures = cmp.Or(failures, errors.New("the goroutine profile is empty"))
 	}
-	u[storedRecords] += float64(bytes.Count(fetch(fmt.Sprint("/replica?brief=true&partition=0-", soakPartitions-1)), []byte("\n")))
+	u[storedRecords] += float64(bytes.Count(fetch(fmt.Sprint("/v1/replica?brief=true&partition=0-", soakPartitions-1)), []byte("\n")))
 	u[cpuMicros] += float64(site.soak.exitedCPU[n].Microseconds())
 	if n.Slot == 0 { // these files show the cause of a leak without another run
 		for kind, content := range files {

@@ -123,7 +123,7 @@ func sendToBuckets(n *clustertest.Node, lines ...string) {
 	for _, name := range []string{"plain", "homed~one"} {
 		for _, line := range lines {
 			parts := strings.Split(strings.Replace(line, "/B/", "/"+name+"/", 1)+" ", " ")
-			if status, text := clustertest.Send(parts[0], n.Listen, parts[1], parts[2]); status/100 != 2 {
+			if status, text := clustertest.Send(parts[0], n.Listen, "/v1"+parts[1], parts[2]); status/100 != 2 {
 				n.T.Errorf("%v: %d %s", parts, status, text)
 			}
 		}
@@ -142,7 +142,7 @@ func restartBelowReserve(nodes []*clustertest.Node) {
 	}
 	for _, n := range nodes {
 		clustertest.Await(n.T, n.Name+" serves deletes", func() bool {
-			status, _ := clustertest.Send(http.MethodDelete, n.Listen, "/kv/plain/none?overwrite=true&w=all", "")
+			status, _ := clustertest.Send(http.MethodDelete, n.Listen, "/v1/kv/plain/none?overwrite=true&w=all", "")
 			return status == http.StatusNoContent
 		})
 	}

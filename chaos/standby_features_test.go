@@ -41,7 +41,7 @@ func (s *standbySite) receiveFromThirdCluster() {
 func (s *standbySite) expectResponse(line, body string, header http.Header, want string) (http.Header, []byte) {
 	s.T.Helper()
 	method, target, _ := strings.Cut(line, " ")
-	request, err := http.NewRequestWithContext(s.T.Context(), method, s.nodes[0].URL+target, strings.NewReader(body))
+	request, err := http.NewRequestWithContext(s.T.Context(), method, s.nodes[0].URL+"/v1"+target, strings.NewReader(body))
 	s.check(err)
 	request.Header = header
 	response, err := clustertest.HTTPClient.Do(request)

@@ -186,9 +186,9 @@ func TestStandbyPlannedSwitch(t *testing.T) {
 
 	rewind := "backup restore " + there + withKey + " --rewind --writers-stopped --bucket undo --at " + time.Now().Format(time.RFC3339Nano)
 	for _, value := range []string{"first", "second"} {
-		clustertest.Send(http.MethodPut, east.nodes[0].Listen, "/kv/plain/siblings", value)
+		clustertest.Send(http.MethodPut, east.nodes[0].Listen, "/v1/kv/plain/siblings", value)
 	}
-	clustertest.Send(http.MethodPost, east.nodes[0].Listen, "/batch", `{"requests": [{"put": "plain/batch", "value": "batched"}]}`)
+	clustertest.Send(http.MethodPost, east.nodes[0].Listen, "/v1/batch", `{"requests": [{"put": "plain/batch", "value": "batched"}]}`)
 	for _, f := range standbyFeatures {
 		for line := range strings.FieldsFuncSeq(f.writes, func(r rune) bool { return r == ';' }) {
 			east.runCommand(line)
@@ -243,7 +243,7 @@ func TestStandbyPlannedSwitch(t *testing.T) {
 	stopFollower(os.Interrupt)
 	east.expectOutput("standby promote --yes", standby.TokensMissing)
 	east.expectOutput("get undo/k", "again")
-	if status, _ := clustertest.Send(http.MethodGet, east.nodes[0].Listen, "/kv/undo/k", ""); status != http.StatusUnauthorized {
+	if status, _ := clustertest.Send(http.MethodGet, east.nodes[0].Listen, "/v1/kv/undo/k", ""); status != http.StatusUnauthorized {
 		t.Errorf("broken: a request without a token has the status %d", status)
 	}
 }
@@ -256,7 +256,7 @@ func (s *standbySite) checkRefusals() {
 		{http.MethodGet, n.Listen, "/readyz?synced", "503 is a standby"},
 		{http.MethodGet, n.Listen, "/livez", "200 ok"},
 		{http.MethodGet, n.Admin, "/", "200 n2 is following"},
-		{http.MethodPost, n.Admin, "/standby/promote?force=true", "401 token"},
+		{http.MethodPost, n.Admin, "/v1/standby/promote?force=true", "401 token"},
 	} {
 		if status, text := clustertest.Send(c[0], c[1], c[2], ""); strconv.Itoa(status) != c[3][:3] || !strings.Contains(text, c[3][4:]) {
 			t.Errorf("broken: %v: %d %s", c, status, text)

@@ -24,7 +24,7 @@ func TestUpgradeWithCompression(t *testing.T) {
 		written = writeCompressedOrders(s.nodes[:1], written)
 		s.restartAs(next, node)
 		for n := range written {
-			status, text := clustertest.Send(http.MethodGet, node.Listen, fmt.Sprintf("/kv/%s/%d?r=all", ordersBucket, n), "")
+			status, text := clustertest.Send(http.MethodGet, node.Listen, fmt.Sprintf("/v1/kv/%s/%d?r=all", ordersBucket, n), "")
 			if text != string(sampledata.AppendOrder(nil, n)) {
 				t.Fatalf("order %d after the restart as %s: %d %s", n, next, status, text)
 			}
@@ -44,7 +44,7 @@ func writeCompressedOrders(nodes []*clustertest.Node, next int64) int64 {
 	clustertest.Await(t, "the nodes compress", func() bool {
 		compress := !slices.ContainsFunc(nodes, lacksDictionary)
 		for end := next + 50; next < end; next++ {
-			target, order := fmt.Sprintf("/kv/%s/%d?w=all&sync=false", ordersBucket, next), sampledata.AppendOrder(nil, next)
+			target, order := fmt.Sprintf("/v1/kv/%s/%d?w=all&sync=false", ordersBucket, next), sampledata.AppendOrder(nil, next)
 			if status, text := clustertest.Send(http.MethodPut, nodes[0].Listen, target, string(order)); status != http.StatusNoContent {
 				t.Fatalf("%s: %d %s", target, status, text)
 			}

@@ -159,7 +159,7 @@ func (c *conflictCluster) readValues(node *clustertest.Node, target string) (val
 // dumpRecords returns all records that a node stores. A key's own record has the name BUCKET/KEY. Unlike a read, a dump repairs nothing.
 func (c *conflictCluster) dumpRecords(node *clustertest.Node) map[string]kvjson.Record {
 	c.T.Helper()
-	status, text := clustertest.Send(http.MethodGet, node.Admin, "/replica?partition=0-3", "")
+	status, text := clustertest.Send(http.MethodGet, node.Admin, "/v1/replica?partition=0-3", "")
 	records := make(map[string]kvjson.Record)
 	for line := range strings.Lines(text) {
 		var r kvjson.Record

@@ -78,7 +78,7 @@ func listReplicas(node *clustertest.Node, bucket, key string) []schema.ReplicaSt
 	node.T.Helper()
 	var e schema.Explanation
 	clustertest.Await(node.T, node.Name+" lists the replicas of "+key, func() bool {
-		status, text := clustertest.Send(http.MethodGet, node.Admin, "/explain/"+bucket+"/"+key, "")
+		status, text := clustertest.Send(http.MethodGet, node.Admin, "/v1/explain/"+bucket+"/"+key, "")
 		return status == http.StatusOK && json.Unmarshal([]byte(text), &e) == nil
 	})
 	return e.Preference

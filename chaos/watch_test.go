@@ -231,7 +231,7 @@ func randomAddress(c *clustertest.Cluster) string { return c.Slot(rand.IntN(c.Sl
 
 // getWatch sends a watch request to any node. It returns nil if that fails.
 func getWatch(ctx context.Context, c *clustertest.Cluster, query, lastID string) *http.Response {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+randomAddress(c)+"/watch/"+watchedBucket+query, nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+randomAddress(c)+"/v1/watch/"+watchedBucket+query, nil)
 	if err != nil {
 		return nil
 	}

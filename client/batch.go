@@ -16,7 +16,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-const batchPath = "/v1/batch"
+const batchPath = "/batch"
 
 // BatchOp is the operation of a [BatchRequest].
 type BatchOp string

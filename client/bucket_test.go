@@ -37,7 +37,7 @@ func TestBuckets(t *testing.T) {
 		asked[i] = strings.TrimRight(a.method+" "+a.path+" "+a.query, " ")
 	}
 	wantAsked := []string{
-		"PUT /buckets/carts", "PUT /buckets/carts", "GET /buckets/carts", "GET /buckets", "DELETE /buckets/carts keep_keys=true",
+		"PUT /v1/buckets/carts", "PUT /v1/buckets/carts", "GET /v1/buckets/carts", "GET /v1/buckets", "DELETE /v1/buckets/carts keep_keys=true",
 	}
 	const properties = `{"policy":"lww","n":5,"r":"quorum","w":"3","ttl":"36h0m0s","max_value":9,"max_siblings":8}`
 	if !slices.Equal(asked, wantAsked) || tr.requests[0].body != properties {

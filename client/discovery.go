@@ -220,7 +220,7 @@ func (c *Client) fetchRoster(ctx context.Context, e *endpoint) (response, error)
 }
 
 // rosterPath is the URL path at which a node serves its member list.
-const rosterPath = "/cluster"
+const rosterPath = apiPrefix + "/cluster"
 
 // roster is the member list of a cluster, as reported by one node.
 type roster struct {

@@ -72,10 +72,10 @@ func (n *network) addressesInUse(t *testing.T, c *Client) string {
 func (n *network) RoundTrip(r *http.Request) (*http.Response, error) {
 	n.mu.Lock()
 	h, body := n.hosts[r.URL.Host], ""
-	if r.URL.Path == "/cluster" {
+	if r.URL.Path == "/v1/cluster" {
 		n.rosterRequests++
 		body = n.roster(h)
-	} else if r.URL.Path != "/readyz" {
+	} else if r.URL.Path != "/v1/readyz" {
 		n.keys[r.URL.Host]++
 	}
 	n.mu.Unlock()

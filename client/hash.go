@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"iter"
-	"net/http"
 	"net/url"
 	"slices"
 
@@ -59,22 +58,19 @@ func (h Hash) Change(ctx context.Context, change HashChange, w Write) (Changed, 
 
 // Get returns the value of a field. If the field does not exist, the error satisfies [IsNotFound].
 func (h Hash) Get(ctx context.Context, field string, r Read) (string, error) {
-	req := newReadRequest("hash get", http.MethodGet, h.key, r)
-	req.kind = kindHash
-	req.query.Set("field", field)
-	res, err := h.client.do(ctx, req)
-	return string(res.body), err
+	fields, _, err := h.loadPage(ctx, "get", url.Values{"field": {field}}, r)
+	if err != nil || len(fields) == 0 {
+		return "", cmp.Or(err, newMissingItemError(kindHash, h.key, field))
+	}
+	return fields[0].Value, nil
 }
 
 // Fields returns the values of the named fields. Fields that do not exist are omitted.
 func (h Hash) Fields(ctx context.Context, names []string, r Read) (map[string]string, error) {
-	switch len(names) {
-	case 0:
+	if len(names) == 0 {
 		return map[string]string{}, nil
-	case 1: // repeat the name, because for a single name the node would return the bare value instead of a map
-		names = []string{names[0], names[0]}
 	}
-	all, _, err := h.loadPage(ctx, url.Values{"field": names}, r)
+	all, _, err := h.loadPage(ctx, "list", url.Values{"field": names}, r)
 	out := make(map[string]string, len(all))
 	for _, f := range all {
 		out[f.Name] = f.Value
@@ -84,15 +80,15 @@ func (h Hash) Fields(ctx context.Context, names []string, r Read) (map[string]st
 
 // Items iterates over the fields in span, sorted by name. The iteration stops after an error.
 func (h Hash) Items(ctx context.Context, span Span, r Read) iter.Seq2[Field, error] {
-	return paginate(span, func(page url.Values) ([]Field, jsontext.Text, error) { return h.loadPage(ctx, page, r) })
+	return paginate(span, func(page url.Values) ([]Field, jsontext.Text, error) { return h.loadPage(ctx, "list", page, r) })
 }
 
-func (h Hash) loadPage(ctx context.Context, query url.Values, r Read) ([]Field, jsontext.Text, error) {
+func (h Hash) loadPage(ctx context.Context, op string, query url.Values, r Read) ([]Field, jsontext.Text, error) {
 	var result struct {
 		Items map[jsontext.Name]jsontext.Text
 		Next  jsontext.Text
 	}
-	err := h.client.queryKind(ctx, kindHash, "list", h.key, query, r, &result)
+	err := h.client.queryKind(ctx, kindHash, op, h.key, query, r, &result)
 	fields := make([]Field, 0, len(result.Items))
 	for name, value := range result.Items {
 		fields = append(fields, Field{string(name), string(value)})

@@ -121,6 +121,12 @@ func (c *Client) queryKind(ctx context.Context, kind, op string, key Key, more u
 	return c.doTypedRequest(ctx, kind, req, into)
 }
 
+// newMissingItemError returns an error that satisfies [IsNotFound], for a read of one item that got an empty page.
+func newMissingItemError(kind string, key Key, name string) error {
+	missing := &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf("there is no item %.100q under the key", name)}
+	return &Error{Op: kind + " get", Key: key, Attempts: 1, Err: missing}
+}
+
 // countItems returns the number of items of the given type, without reading them.
 func (c *Client) countItems(ctx context.Context, kind string, key Key, r Read) (int, error) {
 	var result struct{ Count int }

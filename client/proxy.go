@@ -22,7 +22,7 @@ func parsePrefixedEndpoint(s string) (*url.URL, error) {
 	if err != nil || u.Host == "" || strings.Trim(u.Path, "/") == "" {
 		return ParseEndpoint(s)
 	}
-	prefix := strings.TrimSuffix(strings.TrimRight(u.Path, "/"), "/v1")
+	prefix := strings.TrimSuffix(strings.TrimRight(u.Path, "/"), apiPrefix)
 	u.Path, u.RawPath = "", ""
 	if u, err = ParseEndpoint(u.String()); err == nil {
 		u.Path = prefix
@@ -97,19 +97,10 @@ func (a response) isForeign(req request) bool {
 		return false
 	case req.path != "":
 		return lacksFieldsOfPath(a.body, req.path)
-	case req.query.Has("item"), req.query.Has("field"):
-		return a.isForeignItem()
 	case req.kind != "":
 		return !hasAnyField(a.body, "value", "items", "count", "removed", "added", "expires")
 	}
 	return !req.isWrite() || a.status != http.StatusNoContent
-}
-
-// isForeignItem allows for a raw item, which a node never labels as HTML or as a JSON object.
-func (a response) isForeignItem() bool {
-	contentType := a.header.Get("Content-Type")
-	isObject := strings.HasPrefix(contentType, typeJSON) && bytes.HasPrefix(a.body, []byte("{"))
-	return strings.HasPrefix(contentType, "text/html") || (isObject && !hasAnyField(a.body, "items"))
 }
 
 func lacksFieldsOfPath(body []byte, path string) bool {

@@ -31,13 +31,16 @@ const (
 // object.
 const maxResponseBytes = 64 << 20
 
+// apiPrefix starts the path of every request.
+const apiPrefix = "/v1"
+
 // request is a request that may be sent several times.
 type request struct {
 	op          string
 	method      string
 	key         kv.Key
 	kind        string // data type in the URL path, such as "set"; empty for the key's value
-	path        string // URL path of a request that does not address a key
+	path        string // URL path after apiPrefix, for a request that does not address a key
 	rawPath     string // the encoded form of path, if it is not the default one
 	query       url.Values
 	header      http.Header
@@ -64,14 +67,14 @@ func (r request) validate() error {
 
 // targetURL returns the URL of the request at the endpoint base.
 func (r request) targetURL(base *url.URL) *url.URL {
-	query := strings.ReplaceAll(r.query.Encode(), "+", "%20") // nodes read a plus sign literally, not as a space
+	query := r.query.Encode()
 	if r.path == "" {
 		return keyURL(base, cmp.Or(r.kind, "kv"), r.key, query)
 	}
 	u := *base
-	u.Path, u.RawQuery = base.Path+r.path, query
+	u.Path, u.RawQuery = base.Path+apiPrefix+r.path, query
 	if r.rawPath != "" {
-		u.RawPath = base.EscapedPath() + r.rawPath
+		u.RawPath = base.EscapedPath() + apiPrefix + r.rawPath
 	}
 	return &u
 }
@@ -408,7 +411,7 @@ func notToken(r rune) bool {
 // keyURL returns the URL for the data of the given kind under key, at the endpoint base. It sets Path and
 // RawPath consistently, so that net/http sends RawPath unchanged.
 func keyURL(base *url.URL, kind string, key kv.Key, query string) *url.URL {
-	prefix := "/" + kind + "/" + key.Bucket + "/"
+	prefix := apiPrefix + "/" + kind + "/" + key.Bucket + "/"
 	u := *base
 	u.Path = base.Path + prefix + key.Name
 	u.RawPath = base.EscapedPath() + prefix + Escape(key.Name)

@@ -52,7 +52,7 @@ type sentRequest struct {
 }
 
 func (tr *transport) RoundTrip(r *http.Request) (*http.Response, error) {
-	if r.URL.Path == "/livez" {
+	if r.URL.Path == "/v1/livez" {
 		return &http.Response{StatusCode: http.StatusOK, Body: http.NoBody}, nil
 	}
 	body, err := io.ReadAll(r.Body)
@@ -382,7 +382,7 @@ func TestEscapeIsFaithful(t *testing.T) {
 func TestTargetOnTheWire(t *testing.T) {
 	var got string
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if got = r.RequestURI; strings.HasPrefix(got, "/kv/") {
+		if got = r.RequestURI; strings.HasPrefix(got, "/v1/kv/") {
 			writeValue(w, "")
 			return
 		}
@@ -399,7 +399,7 @@ func TestTargetOnTheWire(t *testing.T) {
 		if _, err := c.Get(t.Context(), kv.Key{Bucket: "b", Name: name}, Read{N: 3}); err != nil {
 			t.Fatalf("get %q: %v", name, err)
 		}
-		if want := "/kv/b/" + Escape(name) + "?n=3"; got != want {
+		if want := "/v1/kv/b/" + Escape(name) + "?n=3"; got != want {
 			t.Errorf("get %q requested %q, want %q", name, got, want)
 		}
 	}

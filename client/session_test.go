@@ -49,18 +49,18 @@ func TestSessionsOverHTTP(t *testing.T) {
 		status                      int
 		text                        string
 	}{
-		{"GET", "/kv/b/k?r=1", token, "", 200, "v"},
-		{"GET", "/kv/b/missing", "new", "", 404, "not_found"},
-		{"PUT", "/kv/b/lock?exclusive=true", "new", "v", 204, ""},
-		{"POST", "/batch", "new", `{"requests":[{"get":"b/k"}]}`, 200, `"status":200`},
-		{"POST", "/batch", "new", `{"requests":[{"put":"b/other","value":"v"}]}`, 200, `"status":204`},
-		{"GET", "/kv/b/k", "", "", 400, "bad_session"},
-		{"PUT", "/kv/b/k", "s17" + token[3:], "v", 400, "bad_session"},
-		{"PUT", "/kv/b/k?w=1", token, "v", 400, "w=quorum"},
-		{"GET", "/kv/b/k?sloppy=true", token, "", 400, "omit sloppy"},
-		{"DELETE", "/kv/b/k?items=true", token, "", 400, sessionHeader},
-		{"GET", "/kv/b", token, "", 400, sessionHeader},
-		{"GET", "/set/b/k", token, "", 400, sessionHeader},
+		{"GET", "/v1/kv/b/k?r=1", token, "", 200, "v"},
+		{"GET", "/v1/kv/b/missing", "new", "", 404, "not_found"},
+		{"PUT", "/v1/kv/b/lock?exclusive=true", "new", "v", 204, ""},
+		{"POST", "/v1/batch", "new", `{"requests":[{"get":"b/k"}]}`, 200, `"status":200`},
+		{"POST", "/v1/batch", "new", `{"requests":[{"put":"b/other","value":"v"}]}`, 200, `"status":204`},
+		{"GET", "/v1/kv/b/k", "", "", 400, "bad_session"},
+		{"PUT", "/v1/kv/b/k", "s17" + token[3:], "v", 400, "bad_session"},
+		{"PUT", "/v1/kv/b/k?w=1", token, "v", 400, "w=quorum"},
+		{"GET", "/v1/kv/b/k?sloppy=true", token, "", 400, "omit sloppy"},
+		{"DELETE", "/v1/kv/b/k?items=true", token, "", 400, sessionHeader},
+		{"GET", "/v1/kv/b", token, "", 400, sessionHeader},
+		{"GET", "/v1/set/b/k", token, "", 400, sessionHeader},
 	} {
 		req := httptest.NewRequestWithContext(t.Context(), test.method, test.target, strings.NewReader(test.body))
 		req.Header.Set(sessionHeader, test.token)

@@ -37,11 +37,9 @@ func (s Set) Change(ctx context.Context, add, remove []string, w Write) (Changed
 
 // Has reports whether an item is in the set.
 func (s Set) Has(ctx context.Context, item string, r Read) (bool, error) {
-	err := s.client.queryKind(ctx, kindSet, "get", s.key, url.Values{"item": {item}}, r, nil)
-	if IsNotFound(err) {
-		return false, nil
-	}
-	return err == nil, err
+	var result struct{ Items []jsontext.Text }
+	err := s.client.queryKind(ctx, kindSet, "get", s.key, url.Values{"item": {item}}, r, &result)
+	return len(result.Items) > 0, err
 }
 
 // Items iterates over the items in span, in bytewise order. The iteration stops after an error.

@@ -141,14 +141,14 @@ func TestCallsAvoidASilentNodeUntilItRecovers(t *testing.T) {
 			time.Sleep(50 * time.Millisecond)
 		}
 		sent := g.change(pauseA(resume))
-		if calls, probes := countSent(sent, "a", "/kv"), countSent(sent, "a", "/readyz"); calls != 1 || probes < 10 || probes > 40 {
+		if calls, probes := countSent(sent, "a", "/v1/kv"), countSent(sent, "a", "/v1/readyz"); calls != 1 || probes < 10 || probes > 40 {
 			t.Errorf("the silent node got %d calls and %d probes", calls, probes)
 		}
 		for range 50 {
 			timeCall(t, t.Context(), c, putKey)
 			time.Sleep(50 * time.Millisecond)
 		}
-		if countSent(g.change(nil), "a", "/kv") == 0 {
+		if countSent(g.change(nil), "a", "/v1/kv") == 0 {
 			t.Error("the client has not returned to the node")
 		}
 	})
@@ -220,7 +220,7 @@ func TestOverlappingAttemptsAtAWrite(t *testing.T) {
 				if CodeOf(err) != tt.code || (err == nil) != (tt.code == "") || (err != nil && OutcomeOf(err) != tt.outcome) {
 					t.Errorf("the write returned %v", err)
 				}
-				if sent := g.change(nil); countSent(sent, "b", "/kv")+countSent(sent, "c", "/kv") != 1 {
+				if sent := g.change(nil); countSent(sent, "b", "/v1/kv")+countSent(sent, "c", "/v1/kv") != 1 {
 					t.Errorf("the client sent %v", sent)
 				}
 			})
@@ -238,7 +238,7 @@ func TestBatchWaitsForItsFirstAttemptIfABusyKeyRefusesTheRetry(t *testing.T) {
 			return 0, step{status: 200, body: `{"answers":[{"status":409,"error":{"code":"write_id_expired"}}]}`}
 		})
 		results, err := c.Batch(t.Context(), []BatchRequest{{Op: BatchPut, Key: key}}, Batch{})
-		if err != nil || results[0].Err != nil || countSent(g.change(nil), "b", batchPath) != 1 {
+		if err != nil || results[0].Err != nil || countSent(g.change(nil), "b", "/v1/batch") != 1 {
 			t.Errorf("the batch returned %+v, %v", results, err)
 		}
 	})
@@ -249,7 +249,7 @@ func TestLongWriteLeavesOnlyANodeThatFailsAProbe(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c, g := newWarmClient(t, Config{})
 			g.change(func(r *http.Request) (time.Duration, step) {
-				if r.URL.Path == "/readyz" {
+				if r.URL.Path == "/v1/readyz" {
 					return probeTakes, step{}
 				}
 				return 20 * time.Second, step{}
@@ -352,7 +352,7 @@ func TestHedgesStayWithinTheirBudget(t *testing.T) {
 		c, g := newWarmClient(t, Config{})
 		count := 0
 		g.change(func(r *http.Request) (time.Duration, step) {
-			if count++; count%8 == 0 && r.URL.Path != "/readyz" {
+			if count++; count%8 == 0 && r.URL.Path != "/v1/readyz" {
 				return 90 * time.Millisecond, step{}
 			}
 			return time.Millisecond, step{}
@@ -361,7 +361,7 @@ func TestHedgesStayWithinTheirBudget(t *testing.T) {
 			timeCall(t, t.Context(), c, getKey)
 			time.Sleep(time.Second)
 		}
-		sent := slices.DeleteFunc(g.change(nil), func(r sentRequest) bool { return r.path == "/readyz" })
+		sent := slices.DeleteFunc(g.change(nil), func(r sentRequest) bool { return r.path == "/v1/readyz" })
 		if hedges := len(sent) - calls; hedges < 100 || hedges > 100+len(sent)/requestsPerHedge {
 			t.Errorf("%d hedges", hedges)
 		}
@@ -394,7 +394,7 @@ func TestArrivingResponseIsNotHedged(t *testing.T) {
 		c, g := newWarmClient(t, Config{})
 		c.http.Transport = trickleTransport{g}
 		timeCall(t, t.Context(), c, getKey)
-		if sent := g.change(nil); countSent(sent, "b", "/kv")+countSent(sent, "c", "/kv") != 0 {
+		if sent := g.change(nil); countSent(sent, "b", "/v1/kv")+countSent(sent, "c", "/v1/kv") != 0 {
 			t.Errorf("the client sent %v", sent)
 		}
 	})

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"iter"
 	"maps"
@@ -68,9 +69,12 @@ func (z ZSet) Change(ctx context.Context, change ZSetChange, w Write) (Changed, 
 
 // Score returns the score of an item. If the item does not exist, the error satisfies [IsNotFound].
 func (z ZSet) Score(ctx context.Context, item string, r Read) (float64, error) {
-	var score float64
-	err := z.client.queryKind(ctx, kindZSet, "get", z.key, url.Values{"item": {item}}, r, &score)
-	return score, err
+	var result struct{ Items []struct{ Score float64 } }
+	err := z.client.queryKind(ctx, kindZSet, "get", z.key, url.Values{"item": {item}}, r, &result)
+	if err != nil || len(result.Items) == 0 {
+		return 0, cmp.Or(err, newMissingItemError(kindZSet, z.key, item))
+	}
+	return result.Items[0].Score, nil
 }
 
 // Items iterates over the items in span, sorted by name. The iteration stops after an error.

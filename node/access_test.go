@@ -130,7 +130,7 @@ func TestAuthEnabledWhileNodeIsDown(t *testing.T) {
 		// the restarted node has been admitted.
 		last = back.IsAdmitted()
 		for _, token := range []string{"", text} {
-			for _, path := range []string{"/kv/b/k", "/buckets", "/cluster"} {
+			for _, path := range []string{"/v1/kv/b/k", "/v1/buckets", "/v1/cluster"} {
 				if status, body := getWithToken(t, back, path, token); status != http.StatusUnauthorized && status != http.StatusServiceUnavailable {
 					t.Fatalf("%s with token %q: %d %s", path, token, status, body)
 				}
@@ -159,14 +159,14 @@ func TestLoneNodeUsesStoredAccessTable(t *testing.T) {
 	alone := nodes[1].cfg
 	alone.Repairs.Patience = 200 * time.Millisecond
 	back := startNode(t, alone)
-	if status, body := getWithToken(t, back, "/cluster", text); status != http.StatusServiceUnavailable {
+	if status, body := getWithToken(t, back, "/v1/cluster", text); status != http.StatusServiceUnavailable {
 		t.Errorf("right after the start: %d %s", status, body)
 	}
 	waitFor(t, "the node uses its stored access table", func() bool {
-		status, _ := getWithToken(t, back, "/cluster", text)
+		status, _ := getWithToken(t, back, "/v1/cluster", text)
 		return status == http.StatusOK
 	})
-	if status, _ := getWithToken(t, back, "/cluster", ""); status != http.StatusUnauthorized {
+	if status, _ := getWithToken(t, back, "/v1/cluster", ""); status != http.StatusUnauthorized {
 		t.Errorf("without a token: %d", status)
 	}
 	_, body := getWithToken(t, back, "/readyz?verbose", text)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/membership"
 )
 
@@ -113,7 +114,7 @@ func (n *Node) findNode(name string) (id kv.NodeID, known bool) {
 // callAdminAPI sends a request to the admin API of a node, with an admin token. It decodes the JSON response
 // into result, unless result is nil.
 func (n *Node) callAdminAPI(ctx context.Context, id kv.NodeID, method, target string, result any) error {
-	req, err := http.NewRequestWithContext(ctx, method, "http://"+id.String()+target, http.NoBody)
+	req, err := http.NewRequestWithContext(ctx, method, "http://"+id.String()+parse.V1+target, http.NoBody)
 	if err != nil {
 		return err
 	}

@@ -11,7 +11,7 @@ import (
 func TestAdminRequestsAreProxied(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 2)
-	through := nodes[0].AdminURL() + "/node/"
+	through := nodes[0].AdminURL() + "/v1/node/"
 	for _, tt := range []struct {
 		method, path string
 		status       int
@@ -25,13 +25,13 @@ func TestAdminRequestsAreProxied(t *testing.T) {
 		{http.MethodPost, "n2/repair?partition=x", http.StatusBadRequest, `bad_request`},
 		{http.MethodGet, "n2/kv/b/none", http.StatusNotFound, `not_found`},
 		{http.MethodGet, "n9/cluster", http.StatusBadGateway, "no node of that name"},
-		{http.MethodGet, "n2", http.StatusBadRequest, "/node/n2/repairs"},
+		{http.MethodGet, "n2", http.StatusBadRequest, "/v1/node/n2/repairs"},
 	} {
 		if res := doRequest(t, tt.method, through+tt.path, nil, nil); res.status != tt.status || !strings.Contains(res.body, tt.want) {
 			t.Errorf("%s %s: %d %s", tt.method, tt.path, res.status, res.body)
 		}
 	}
-	if res := doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/node/n2/cluster", nil, nil); res.status != http.StatusNotFound {
+	if res := doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/v1/node/n2/cluster", nil, nil); res.status != http.StatusNotFound {
 		t.Errorf("the client port forwarded an admin request: %d %s", res.status, res.body)
 	}
 	if err := nodes[1].Close(); err != nil {
@@ -49,7 +49,7 @@ func TestStoppedNonMemberIsForgotten(t *testing.T) {
 	waitReady(t, first)
 	second := startNode(t, testConfig(t, 1, 1, []string{first.gossip.Address()}))
 	cert := func(name string) bool {
-		return strings.Contains(doRequest(t, http.MethodGet, first.ClientURL()+"/cluster", nil, nil).body, `"name":"`+name+`"`)
+		return strings.Contains(doRequest(t, http.MethodGet, first.ClientURL()+"/v1/cluster", nil, nil).body, `"name":"`+name+`"`)
 	}
 	waitFor(t, "the second node is seen", func() bool { return cert("n2") })
 	if err := second.Close(); err != nil {

@@ -20,7 +20,7 @@ func diagnoseNode(t *testing.T, n *Node) string {
 	t.Helper()
 	var state doctor.State
 	var report schema.RepairState
-	for path, into := range map[string]any{"/cluster": &state.Cluster, "/repairs": &report} {
+	for path, into := range map[string]any{"/v1/cluster": &state.Cluster, "/v1/repairs": &report} {
 		if err := json.Unmarshal([]byte(doRequest(t, http.MethodGet, n.AdminURL()+path, nil, nil).body), into); err != nil {
 			t.Fatal(err)
 		}

@@ -19,7 +19,7 @@ import (
 
 func putValue(t *testing.T, n *Node, path, value string) {
 	t.Helper()
-	if res := doRequest(t, http.MethodPut, n.ClientURL()+"/kv/"+path, nil, strings.NewReader(value)); res.status != http.StatusNoContent {
+	if res := doRequest(t, http.MethodPut, n.ClientURL()+"/v1/kv/"+path, nil, strings.NewReader(value)); res.status != http.StatusNoContent {
 		t.Fatalf("put %s: %d %s", path, res.status, res.body)
 	}
 }
@@ -97,7 +97,7 @@ func TestUndeleteKeepsNewerValues(t *testing.T) {
 		t.Errorf("%+v", fates)
 	}
 	for name, want := range map[string]string{"there": "new", "gone": "old"} {
-		if res := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/latest/"+name+"?n=1", nil, nil); res.body != want {
+		if res := doRequest(t, http.MethodGet, n.ClientURL()+"/v1/kv/latest/"+name+"?n=1", nil, nil); res.body != want {
 			t.Errorf("%s: %d %s, want %s", name, res.status, res.body, want)
 		}
 	}
@@ -118,7 +118,7 @@ func TestUndeleteSkipsExpiredValues(t *testing.T) {
 	if fates[0].Status != admin.RestoreExpired {
 		t.Errorf("%+v", fates)
 	}
-	if res := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/k?n=1", nil, nil); res.status != http.StatusNotFound {
+	if res := doRequest(t, http.MethodGet, n.ClientURL()+"/v1/kv/b/k?n=1", nil, nil); res.status != http.StatusNotFound {
 		t.Errorf("%d %s", res.status, res.body)
 	}
 }
@@ -162,7 +162,7 @@ func TestLastBackupIsKept(t *testing.T) {
 func TestSnapshotBeyondReplicasHasNoQuorum(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 2)
-	putBucket := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/buckets/jobs", nil,
+	putBucket := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/v1/buckets/jobs", nil,
 		strings.NewReader(`{"policy": "lww", "home": true, "n": 1}`))
 	if putBucket.status/100 != 2 {
 		t.Fatalf("%d %s", putBucket.status, putBucket.body)

@@ -101,13 +101,13 @@ func TestMigration(t *testing.T) {
 	}
 	for i := range keys {
 		for _, b := range []string{"carts", "other"} {
-			url := fmt.Sprintf("%s/kv/%s/k%d", nodes[i%size].ClientURL(), b, i)
+			url := fmt.Sprintf("%s/v1/kv/%s/k%d", nodes[i%size].ClientURL(), b, i)
 			if res := doRequest(t, http.MethodPut, url, nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
 				t.Fatalf("put: %d %s", res.status, res.body)
 			}
 		}
 	}
-	set := doRequest(t, http.MethodPost, nodes[0].ClientURL()+"/set/carts/ann", nil, strings.NewReader(`{"add": ["milk", "tea"]}`))
+	set := doRequest(t, http.MethodPost, nodes[0].ClientURL()+"/v1/set/carts/ann", nil, strings.NewReader(`{"add": ["milk", "tea"]}`))
 	if set.status != http.StatusOK {
 		t.Fatalf("%+v", set)
 	}

@@ -87,7 +87,7 @@ func TestHostNamesInAddresses(t *testing.T) {
 			t.Errorf("%s advertises %s to clients and %s to nodes", n.cfg.Name, n.ClientURL(), n.peerAddress())
 		}
 	}
-	res := doRequest(t, http.MethodPut, second.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("x"))
+	res := doRequest(t, http.MethodPut, second.ClientURL()+"/v1/kv/b/k?n=2&w=2", nil, strings.NewReader("x"))
 	if res.status != http.StatusNoContent {
 		t.Errorf("write to both nodes: %d %s", res.status, res.body)
 	}

@@ -26,18 +26,18 @@ func TestKeysWithSiblings(t *testing.T) {
 	}
 	listed := func(n *Node) string {
 		t.Helper()
-		return doRequest(t, http.MethodGet, n.AdminURL()+"/siblings", nil, nil).body
+		return doRequest(t, http.MethodGet, n.AdminURL()+"/v1/siblings", nil, nil).body
 	}
-	put(nodes[0], "/kv/carts/ann", "milk", nil)
-	put(nodes[0], "/kv/carts/bob", "tea", nil)
-	put(nodes[1], "/kv/carts/ann", "eggs", nil)
+	put(nodes[0], "/v1/kv/carts/ann", "milk", nil)
+	put(nodes[0], "/v1/kv/carts/bob", "tea", nil)
+	put(nodes[1], "/v1/kv/carts/ann", "eggs", nil)
 	for _, n := range nodes {
 		if got := listed(n); !strings.Contains(got, `"key":"ann","values":2`) || strings.Contains(got, "bob") {
 			t.Errorf("%s lists %s", n.cfg.Name, got)
 		}
 	}
-	both := doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/kv/carts/ann", nil, nil)
-	put(nodes[0], "/kv/carts/ann?w=all", "milk, eggs", map[string]string{"X-Starling-Context": both.header.Get("X-Starling-Context")})
+	both := doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/v1/kv/carts/ann", nil, nil)
+	put(nodes[0], "/v1/kv/carts/ann?w=all", "milk, eggs", map[string]string{"X-Starling-Context": both.header.Get("X-Starling-Context")})
 	if got := listed(nodes[0]); strings.Contains(got, "ann") {
 		t.Errorf("after the merge: %s", got)
 	}
@@ -73,10 +73,10 @@ func TestHistoryCountsRequests(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]
 	for range 3 {
-		doRequest(t, http.MethodPut, n.ClientURL()+"/kv/b/k", nil, strings.NewReader("v"))
+		doRequest(t, http.MethodPut, n.ClientURL()+"/v1/kv/b/k", nil, strings.NewReader("v"))
 	}
-	doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/k", nil, nil)
-	doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/k?n=3&r=3&timeout=50ms", nil, nil)
+	doRequest(t, http.MethodGet, n.ClientURL()+"/v1/kv/b/k", nil, nil)
+	doRequest(t, http.MethodGet, n.ClientURL()+"/v1/kv/b/k?n=3&r=3&timeout=50ms", nil, nil)
 	sum := func(l api.Latencies) (all uint32) {
 		for _, c := range l {
 			all += c
@@ -89,7 +89,7 @@ func TestHistoryCountsRequests(t *testing.T) {
 	var result struct {
 		Nodes map[string]schema.History `json:"nodes"`
 	}
-	res := doRequest(t, http.MethodGet, n.AdminURL()+"/history", nil, nil)
+	res := doRequest(t, http.MethodGet, n.AdminURL()+"/v1/history", nil, nil)
 	if err := json.Unmarshal([]byte(res.body), &result); err != nil || result.Nodes["n1"].At == nil {
 		t.Errorf("%v: %s", err, res.body)
 	}

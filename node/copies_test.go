@@ -47,13 +47,13 @@ func TestStagingCopy(t *testing.T) {
 		t.Skip("a copy takes 5 s to exit")
 	}
 	put := func(n *Node, value string) {
-		res := doRequest(t, http.MethodPut, n.ClientURL()+"/kv/b/k?w=all&overwrite=true", nil, strings.NewReader(value))
+		res := doRequest(t, http.MethodPut, n.ClientURL()+"/v1/kv/b/k?w=all&overwrite=true", nil, strings.NewReader(value))
 		if res.status != http.StatusNoContent {
 			t.Fatalf("put %s: %d %s", value, res.status, res.body)
 		}
 	}
 	check := func(n *Node, want string) {
-		if res := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/k?r=all", nil, nil); res.body != want {
+		if res := doRequest(t, http.MethodGet, n.ClientURL()+"/v1/kv/b/k?r=all", nil, nil); res.body != want {
 			t.Fatalf("get: %d %s, want %s", res.status, res.body, want)
 		}
 	}
@@ -131,7 +131,7 @@ func TestWaitingNodeRespondsToProbes(t *testing.T) {
 	}
 	check("/livez", http.StatusOK, "ok")
 	check("/readyz?synced", http.StatusServiceUnavailable, "add a running member to its seeds")
-	check("/cluster", http.StatusServiceUnavailable, `"code":"not_ready"`)
+	check("/v1/cluster", http.StatusServiceUnavailable, `"code":"not_ready"`)
 
 	closeErr := nodes[0].Close() // the wait ends once no member runs at its previous address
 	n := <-started

@@ -18,7 +18,7 @@ import (
 func getCopies(t *testing.T, n *Node) schema.CopyState {
 	t.Helper()
 	state := schema.RepairState{Copies: new(schema.CopyState)}
-	if err := json.Unmarshal([]byte(doRequest(t, http.MethodGet, n.AdminURL()+"/repairs", nil, nil).body), &state); err != nil {
+	if err := json.Unmarshal([]byte(doRequest(t, http.MethodGet, n.AdminURL()+"/v1/repairs", nil, nil).body), &state); err != nil {
 		t.Fatal(err)
 	}
 	return *state.Copies
@@ -67,7 +67,7 @@ func TestLostPartitionsAreReported(t *testing.T) {
 			t.Errorf("%s reports %v as lost, want %v", n.cfg.Name, got, want)
 		}
 	}
-	if res := doRequest(t, http.MethodGet, survivor.AdminURL()+"/nodes", nil, nil); !strings.Contains(res.body,
+	if res := doRequest(t, http.MethodGet, survivor.AdminURL()+"/v1/nodes", nil, nil); !strings.Contains(res.body,
 		fmt.Sprintf("data was lost in %d of 64 partitions", len(want))) {
 		t.Errorf("the console's findings: %s", res.body)
 	}
@@ -78,7 +78,7 @@ func TestLostPartitionsAreReported(t *testing.T) {
 		waitReady(t, nodes[1])
 	}
 	acknowledge := func(n *Node) {
-		if res := doRequest(t, http.MethodPost, n.AdminURL()+"/acknowledge-loss", nil, nil); res.status != http.StatusOK {
+		if res := doRequest(t, http.MethodPost, n.AdminURL()+"/v1/acknowledge-loss", nil, nil); res.status != http.StatusOK {
 			t.Fatalf("acknowledge: %d %s", res.status, res.body)
 		}
 	}

@@ -62,7 +62,7 @@ func TestDerivedTokensIsolateUsers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	admin := endUser{t: t, url: nodes[1].ClientURL(), token: secret.AdminToken(nodes[0].currentSecrets()[0])}
+	admin := endUser{t: t, url: nodes[1].ClientURL() + "/v1", token: secret.AdminToken(nodes[0].currentSecrets()[0])}
 	admin.expect(200, "PUT", "/access", `{"closed": true}`)
 	var ann endUser
 	for _, bucket := range []string{"notes", "notes~one", "notes~tag", "notes~slot"} {
@@ -72,13 +72,10 @@ func TestDerivedTokensIsolateUsers(t *testing.T) {
 			backend.expect(204, "PUT", "/kv/BUCKET/"+key, foreignValue)
 		}
 		ann = backend.deriveUser(nodes[0], "ann/")
-		for _, version := range []string{"", "/v1"} {
-			ann.url = admin.url + version
-			ann.checkKeys()
-			ann.checkBatches()
-			ann.checkListings()
-			ann.checkWatches(backend)
-		}
+		ann.checkKeys()
+		ann.checkBatches()
+		ann.checkListings()
+		ann.checkWatches(backend)
 		if all := backend.expect(200, "GET", "/kv/BUCKET?include=values", ""); strings.Count(all, foreignValue) != len(foreignKeys) {
 			t.Errorf("foreign keys have changed: %s", all)
 		}
@@ -194,8 +191,7 @@ func (u endUser) checkWatches(backend endUser) {
 // checkPlusSigns needs the prefix "a+b/". The access check must decode a query in the same way as the handler.
 func (u endUser) checkPlusSigns() {
 	for _, target := range []string{"/kv/BUCKET?", "/watch/BUCKET?wait=1ms&"} {
-		u.expect(200, "GET", target+"prefix=a+b/", "")
-		u.expect(403, "GET", "/v1"+target+"prefix=a+b/", "")
-		u.expect(200, "GET", "/v1"+target+"prefix=a%2Bb/", "")
+		u.expect(403, "GET", target+"prefix=a+b/", "")
+		u.expect(200, "GET", target+"prefix=a%2Bb/", "")
 	}
 }

@@ -69,9 +69,9 @@ func TestSlowLogKeepsOnlyKeys(t *testing.T) {
 	if _, err := c.Pipelined(ctx, func(p client.Pipeliner) error { p.Exists(ctx, "p"); p.Exists(ctx, "p"); return nil }); err != nil {
 		t.Fatal(err)
 	}
-	doRequest(t, http.MethodPut, n.ClientURL()+"/kv/carts/a%20b?hidden=1", nil, strings.NewReader("hidden"))
-	doRequest(t, http.MethodGet, n.ClientURL()+"/kv/carts?prefix=hidden", nil, nil)
-	doRequest(t, http.MethodGet, n.ClientURL()+"/watch/hidden?wait=1ms", nil, nil)
+	doRequest(t, http.MethodPut, n.ClientURL()+"/v1/kv/carts/a%20b?hidden=1", nil, strings.NewReader("hidden"))
+	doRequest(t, http.MethodGet, n.ClientURL()+"/v1/kv/carts?prefix=hidden", nil, nil)
+	doRequest(t, http.MethodGet, n.ClientURL()+"/v1/watch/hidden?wait=1ms", nil, nil)
 	got := readSlowLog(t, c)
 	for _, want := range []string{
 		`SET k ... (1 more arguments) by "shop"`, "AUTH ... (1 more arguments)", "EVAL script ... (3 more arguments)", "OBJECT ENCODING k by",
@@ -82,7 +82,7 @@ func TestSlowLogKeepsOnlyKeys(t *testing.T) {
 			t.Errorf("the slow log lacks %q:\n%s", want, got)
 		}
 	}
-	got += doRequest(t, http.MethodGet, n.AdminURL()+"/slowlog?limit=1000", nil, nil).body
+	got += doRequest(t, http.MethodGet, n.AdminURL()+"/v1/slowlog?limit=1000", nil, nil).body
 	if strings.Contains(strings.ToLower(got), "hidden") || strings.Contains(got, "elsewhere") {
 		t.Errorf("the slow log has a value, a watch, or a key of another database:\n%s", got)
 	}
@@ -120,8 +120,8 @@ func TestDiagnosticsRespectTokens(t *testing.T) {
 	}
 	for _, token := range []string{adminToken, token} {
 		header, c := map[string]string{"Authorization": "Bearer " + token}, connectRedis(t, n, token, 0)
-		slow := doRequest(t, http.MethodGet, n.AdminURL()+"/slowlog?limit=1000", header, nil).body
-		hot := doRequest(t, http.MethodGet, n.AdminURL()+"/hotkeys", header, nil).body
+		slow := doRequest(t, http.MethodGet, n.AdminURL()+"/v1/slowlog?limit=1000", header, nil).body
+		hot := doRequest(t, http.MethodGet, n.AdminURL()+"/v1/hotkeys", header, nil).body
 		isAdmin, overRedis := token == adminToken, readSlowLog(t, c)
 		for _, got := range []string{slow, hot, overRedis} {
 			if !strings.Contains(got, "public") || strings.Contains(got, "private") != isAdmin {
@@ -174,7 +174,7 @@ func TestRedisActivity(t *testing.T) {
 	total := time.Since(began)
 
 	var slow schema.SlowLog
-	if err := json.Unmarshal([]byte(doRequest(t, http.MethodGet, n.AdminURL()+"/slowlog", nil, nil).body), &slow); err != nil {
+	if err := json.Unmarshal([]byte(doRequest(t, http.MethodGet, n.AdminURL()+"/v1/slowlog", nil, nil).body), &slow); err != nil {
 		t.Fatal(err)
 	}
 	latencies := map[string]time.Duration{}
@@ -199,7 +199,7 @@ func TestRedisActivity(t *testing.T) {
 	if !slices.Equal(counts, []uint32{5, 1, 2, 2, 0, 1, 1}) || len(r.Latencies[0]) == 0 || got.HomeChanges[0] == 0 {
 		t.Errorf("the history is %+v, with %+v", got, r)
 	}
-	if body := doRequest(t, http.MethodGet, n.AdminURL()+"/history", nil, nil).body; !strings.Contains(body, `"redis":{"commands":[`) {
+	if body := doRequest(t, http.MethodGet, n.AdminURL()+"/v1/history", nil, nil).body; !strings.Contains(body, `"redis":{"commands":[`) {
 		t.Errorf("/history lacks the Redis port: %s", body)
 	}
 }

@@ -28,7 +28,7 @@ func TestRoundTripsBetweenZones(t *testing.T) {
 		if time.Since(began) > time.Minute || deadline.Sleep(t.Context(), latency) != nil {
 			t.Fatalf("round trips: %v between zones, and %v within one", state.RoundTrips, nearby)
 		}
-		if err := json.Unmarshal([]byte(doRequest(t, http.MethodGet, nodes[0].AdminURL()+"/nodes", nil, nil).body), &state); err != nil {
+		if err := json.Unmarshal([]byte(doRequest(t, http.MethodGet, nodes[0].AdminURL()+"/v1/nodes", nil, nil).body), &state); err != nil {
 			t.Fatal(err)
 		}
 		nearby = nodes[0].RoundTrip(nodes[1].ID())

@@ -41,7 +41,7 @@ func getStopCodes(t *testing.T, n *Node) (codes []schema.StopCode) {
 func putKeys(t *testing.T, n *Node, count int) {
 	t.Helper()
 	for i := range count {
-		res := doRequest(t, http.MethodPut, fmt.Sprintf("%s/kv/b/k%d?w=all", n.ClientURL(), i), nil, strings.NewReader("v"))
+		res := doRequest(t, http.MethodPut, fmt.Sprintf("%s/v1/kv/b/k%d?w=all", n.ClientURL(), i), nil, strings.NewReader("v"))
 		if res.status != http.StatusNoContent {
 			t.Fatalf("put: %d %s", res.status, res.body)
 		}

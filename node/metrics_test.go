@@ -43,8 +43,8 @@ func TestMetricReference(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range whatif.SampleInterval { // enough requests that at least one read and one write are sampled, along with peer latency
-		doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/kv/b/k", nil, nil)
-		doRequest(t, http.MethodDelete, nodes[0].ClientURL()+"/kv/b/k?overwrite=true&sync=false", nil, nil)
+		doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/v1/kv/b/k", nil, nil)
+		doRequest(t, http.MethodDelete, nodes[0].ClientURL()+"/v1/kv/b/k?overwrite=true&sync=false", nil, nil)
 	}
 	scrapeUntil(t, nodes[0], "starling_whatif_missed_ratio{")
 	scrapeUntil(t, nodes[0], "starling_whatif_write_p99_seconds{")

@@ -131,7 +131,7 @@ func doRequest(tb testing.TB, method, url string, header map[string]string, body
 func TestClusterServes(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 4)
-	url := func(i int, key, query string) string { return nodes[i].ClientURL() + "/kv/cart/" + key + query }
+	url := func(i int, key, query string) string { return nodes[i].ClientURL() + "/v1/kv/cart/" + key + query }
 	const context = "X-Starling-Context"
 
 	large := strings.Repeat("x", 1<<20)
@@ -189,7 +189,7 @@ func TestRestartKeepsData(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
 	for i := range 20 {
-		url := fmt.Sprintf("%s/kv/b/k%d", nodes[i%3].ClientURL(), i)
+		url := fmt.Sprintf("%s/v1/kv/b/k%d", nodes[i%3].ClientURL(), i)
 		if res := doRequest(t, http.MethodPut, url, nil, strings.NewReader("v")); res.status != http.StatusNoContent {
 			t.Fatalf("put: %d %s", res.status, res.body)
 		}
@@ -220,7 +220,7 @@ func TestRestartKeepsData(t *testing.T) {
 	}
 	for _, n := range nodes {
 		for i := range 20 {
-			if res := doRequest(t, http.MethodGet, fmt.Sprintf("%s/kv/b/k%d", n.ClientURL(), i), nil, nil); res.body != "v" {
+			if res := doRequest(t, http.MethodGet, fmt.Sprintf("%s/v1/kv/b/k%d", n.ClientURL(), i), nil, nil); res.body != "v" {
 				t.Fatalf("k%d after the restart: %d %s", i, res.status, res.body)
 			}
 		}
@@ -309,16 +309,16 @@ func TestPartitionsAreDumped(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]
 	for i := range 40 {
-		target := fmt.Sprintf("%s/kv/b/k%d?n=1", n.ClientURL(), i)
+		target := fmt.Sprintf("%s/v1/kv/b/k%d?n=1", n.ClientURL(), i)
 		if res := doRequest(t, http.MethodPut, target, nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
 			t.Fatalf("%d %s", res.status, res.body)
 		}
 	}
 	var each strings.Builder
 	for p := range 64 {
-		each.WriteString(doRequest(t, http.MethodGet, fmt.Sprintf("%s/replica?partition=%d&brief=true", n.AdminURL(), p), nil, nil).body)
+		each.WriteString(doRequest(t, http.MethodGet, fmt.Sprintf("%s/v1/replica?partition=%d&brief=true", n.AdminURL(), p), nil, nil).body)
 	}
-	all := doRequest(t, http.MethodGet, n.AdminURL()+"/replica?partition=0-63&brief=true", nil, nil).body
+	all := doRequest(t, http.MethodGet, n.AdminURL()+"/v1/replica?partition=0-63&brief=true", nil, nil).body
 	if all != each.String() || strings.Count(all, "\n") != 40 {
 		t.Errorf("all partitions:\n%s\none after the other:\n%s", all, each.String())
 	}
@@ -378,7 +378,7 @@ func TestPutKeepsExpiryTime(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
 	for name, properties := range map[string]string{"plain": `{"n": 1, "ttl": 600}`, "homed": `{"home": true, "ttl": 600}`} {
-		if r := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/buckets/"+name, nil, strings.NewReader(properties)); r.status/100 != 2 {
+		if r := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/v1/buckets/"+name, nil, strings.NewReader(properties)); r.status/100 != 2 {
 			t.Fatalf("%d %s", r.status, r.body)
 		}
 		for i, n := range nodes {
@@ -423,28 +423,28 @@ func TestItemsOverHTTPOnRealNodes(t *testing.T) {
 	}
 	defer http.DefaultClient.CloseIdleConnections()
 	for i, s := range []struct{ method, target, body, want string }{
-		{"POST", "/counter/site/visits", `{"add": 5}`, `200 {"value":5}`},
-		{"POST", "/counter/site/visits", `{"add": 7}`, `200 {"value":12}`},
-		{"GET", "/kv/site/visits", "", "200 12"},
-		{"POST", "/set/cart/ann", `{"add": ["milk", "tea"], "remove": ["egg"]}`, `200 {"added":2,"removed":0}`},
-		{"GET", "/set/cart/ann?after=milk&limit=100", "", `200 {"items":["tea"]}`},
-		{"POST", "/hash/cart/ann", `{"set": {"name": "Ann"}, "add": {"logins": 1}}`, `200 {"added":2,"removed":0,"values":{"logins":1}}`},
-		{"GET", "/hash/cart/ann?field=name", "", "200 Ann"},
-		{"POST", "/zset/game/top", `{"set": {"ann": 12.5, "cid": 3}, "add": {"bob": 1}}`, `200 {"added":3,"removed":0,"values":{"bob":1}}`},
-		{"GET", "/zset/game/top?by=score&from=2&limit=1", "", `200 {"items":[{"item":"cid","score":3}],"next":"3/cid"}`},
-		{"GET", "/zset/game/top?by=score&order=desc&after=12.5/ann", "", `200 {"items":[{"item":"cid","score":3},{"item":"bob","score":1}]}`},
-		{"DELETE", "/kv/cart/ann?items=true", "", "204 "},
-		{"GET", "/set/cart/ann", "", `200 {"items":[]}`},
-		{"POST", "/expire/cart/ann", `{"ttl": "30m"}`, "404"},
-		{"PUT", "/kv/lock/job?exclusive=true&ttl=1s", "me", "204 "},
-		{"PUT", "/kv/lock/job?exclusive=true&ttl=1s", "you", "412"},
+		{"POST", "/v1/counter/site/visits", `{"add": 5}`, `200 {"value":5}`},
+		{"POST", "/v1/counter/site/visits", `{"add": 7}`, `200 {"value":12}`},
+		{"GET", "/v1/kv/site/visits", "", "200 12"},
+		{"POST", "/v1/set/cart/ann", `{"add": ["milk", "tea"], "remove": ["egg"]}`, `200 {"added":2,"removed":0}`},
+		{"GET", "/v1/set/cart/ann?after=milk&limit=100", "", `200 {"items":["tea"]}`},
+		{"POST", "/v1/hash/cart/ann", `{"set": {"name": "Ann"}, "add": {"logins": 1}}`, `200 {"added":2,"removed":0,"values":{"logins":1}}`},
+		{"GET", "/v1/hash/cart/ann?field=name", "", `200 {"items":{"name":"Ann"}}`},
+		{"POST", "/v1/zset/game/top", `{"set": {"ann": 12.5, "cid": 3}, "add": {"bob": 1}}`, `200 {"added":3,"removed":0,"values":{"bob":1}}`},
+		{"GET", "/v1/zset/game/top?by=score&from=2&limit=1", "", `200 {"items":[{"item":"cid","score":3}],"next":"3/cid"}`},
+		{"GET", "/v1/zset/game/top?by=score&order=desc&after=12.5/ann", "", `200 {"items":[{"item":"cid","score":3},{"item":"bob","score":1}]}`},
+		{"DELETE", "/v1/kv/cart/ann?items=true", "", "204 "},
+		{"GET", "/v1/set/cart/ann", "", `200 {"items":[]}`},
+		{"POST", "/v1/expire/cart/ann", `{"ttl": "30m"}`, "404"},
+		{"PUT", "/v1/kv/lock/job?exclusive=true&ttl=1s", "me", "204 "},
+		{"PUT", "/v1/kv/lock/job?exclusive=true&ttl=1s", "you", "412"},
 	} {
 		if got := ask(i%3, s.method, s.target, s.body); got != s.want && (s.want[0] != '4' || !strings.HasPrefix(got, s.want)) {
 			t.Errorf("%s %s %s: %s\nwant %s", s.method, s.target, s.body, got, s.want)
 		}
 	}
 	deadline := time.Now().Add(10 * time.Second)
-	for ask(1, "PUT", "/kv/lock/job?exclusive=true", "you") != "204 " {
+	for ask(1, "PUT", "/v1/kv/lock/job?exclusive=true", "you") != "204 " {
 		if time.Now().After(deadline) {
 			t.Fatal("the lock does not expire")
 		}

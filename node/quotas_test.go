@@ -20,10 +20,10 @@ import (
 // setQuota replaces a bucket's properties, which succeeds once the node knows the releases of all members.
 func setQuota(t *testing.T, n *Node, name, properties string) {
 	t.Helper()
-	expectStatus(t, n, "PUT /buckets/"+name+" "+properties, nil, http.StatusOK)
+	expectStatus(t, n, "PUT /v1/buckets/"+name+" "+properties, nil, http.StatusOK)
 }
 
-// expectStatus sends a line such as "PUT /kv/b/k body", and returns the response's body. A status of 200 stands for any success.
+// expectStatus sends a line such as "PUT /v1/kv/b/k body", and returns the response's body. A status of 200 stands for any success.
 func expectStatus(t *testing.T, n *Node, line string, header map[string]string, want int) string {
 	t.Helper()
 	parts := strings.SplitN(line+" ", " ", 3)
@@ -51,32 +51,32 @@ func TestQuotaOverHTTP(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
 	n, large := nodes[0], strings.Repeat("x", 10_000)
-	expectStatus(t, n, `PUT /buckets/b {"quota": -1}`, nil, http.StatusBadRequest)
+	expectStatus(t, n, `PUT /v1/buckets/b {"quota": -1}`, nil, http.StatusBadRequest)
 	for name, home := range map[string]bool{"plain": false, "homed": true} {
 		setQuota(t, n, name, fmt.Sprintf(`{"quota": "15kB", "policy": "lww", "home": %v}`, home))
 		id := newWriteIDHeader()
-		writes := []string{"PUT /kv/B/k v", `POST /counter/B/c {"add":1}`, `POST /set/B/s {"add":["a","b"]}`}
+		writes := []string{"PUT /v1/kv/B/k v", `POST /v1/counter/B/c {"add":1}`, `POST /v1/set/B/s {"add":["a","b"]}`}
 		sendAll := func(header map[string]string, want int, lines ...string) {
 			for i, line := range lines {
 				expectStatus(t, nodes[i%3], strings.Replace(line, "/B", "/"+name, 1), header, want)
 			}
 		}
 		sendAll(id, http.StatusOK, writes...)
-		sendAll(nil, http.StatusOK, "PUT /kv/B/a "+large, "PUT /kv/B/a "+large, "PUT /kv/B/a "+large, "PUT /kv/B/b "+large)
+		sendAll(nil, http.StatusOK, "PUT /v1/kv/B/a "+large, "PUT /v1/kv/B/a "+large, "PUT /v1/kv/B/a "+large, "PUT /v1/kv/B/b "+large)
 		awaitQuota(t, nodes, name, true)
 		sendAll(id, http.StatusOK, writes...)
 		sendAll(nil, http.StatusInsufficientStorage, writes...)
 		sendAll(newWriteIDHeader(), http.StatusInsufficientStorage, writes...)
-		sendAll(nil, http.StatusOK, "GET /kv/B/k", "PUT /kv/other/k v", "DELETE /kv/B/k", "DELETE /counter/B/c",
-			`POST /set/B/s {"remove":["a"]}`, "DELETE /set/B/s", `POST /expire/B/b {"ttl":"1s"}`)
+		sendAll(nil, http.StatusOK, "GET /v1/kv/B/k", "PUT /v1/kv/other/k v", "DELETE /v1/kv/B/k", "DELETE /v1/counter/B/c",
+			`POST /v1/set/B/s {"remove":["a"]}`, "DELETE /v1/set/B/s", `POST /v1/expire/B/b {"ttl":"1s"}`)
 		awaitQuota(t, nodes, name, false) // the key that was written three times counts once
-		sendAll(nil, http.StatusOK, "PUT /kv/B/b "+large)
+		sendAll(nil, http.StatusOK, "PUT /v1/kv/B/b "+large)
 	}
 	awaitQuota(t, nodes, "plain", true)
 	scrapeUntil(t, n, `starling_bucket_used_bytes{bucket="plain"} 20002`)
 	expectOutcome := func(header map[string]string, want kv.Outcome) {
 		t.Helper()
-		got := expectStatus(t, n, "PUT /kv/plain/k v", header, http.StatusInsufficientStorage)
+		got := expectStatus(t, n, "PUT /v1/kv/plain/k v", header, http.StatusInsufficientStorage)
 		if !strings.Contains(got, `"code":"over_quota"`) || !strings.Contains(got, `"outcome":"`+string(want)) {
 			t.Errorf("%s, want the outcome %s", got, want)
 		}
@@ -85,7 +85,7 @@ func TestQuotaOverHTTP(t *testing.T) {
 	stopNodes(t, nodes[2])
 	expectOutcome(nil, kv.NotApplied)
 	expectOutcome(newWriteIDHeader(), kv.Unknown) // the stopped node may hold an earlier attempt
-	expectStatus(t, n, "DELETE /kv/plain/b", nil, http.StatusOK)
+	expectStatus(t, n, "DELETE /v1/kv/plain/b", nil, http.StatusOK)
 	awaitQuota(t, nodes[:2], "plain", false)
 	stopNodes(t, nodes[:2]...)
 	if startNode(t, restartConfig(nodes[2])).Coordinator().CheckQuota("plain") == nil {
@@ -100,10 +100,10 @@ func TestQuotaWithMixedSizes(t *testing.T) {
 	nodes := startCluster(t, 1)
 	n := nodes[0]
 	for i := range 300 {
-		expectStatus(t, n, fmt.Sprintf("PUT /kv/mixed/d%03d v", i), nil, http.StatusOK)
+		expectStatus(t, n, fmt.Sprintf("PUT /v1/kv/mixed/d%03d v", i), nil, http.StatusOK)
 	}
 	for i := range 3 {
-		expectStatus(t, n, fmt.Sprintf("PUT /kv/mixed/p%03d %s", i, strings.Repeat("x", 100_000)), nil, http.StatusOK)
+		expectStatus(t, n, fmt.Sprintf("PUT /v1/kv/mixed/p%03d %s", i, strings.Repeat("x", 100_000)), nil, http.StatusOK)
 	}
 	const size = 300*5 + 3*100_004
 	for i := range 200 {
@@ -112,12 +112,12 @@ func TestQuotaWithMixedSizes(t *testing.T) {
 	setQuota(t, n, "mixed", fmt.Sprintf(`{"quota": %d}`, size+1))
 	scrapeUntil(t, n, fmt.Sprintf(`starling_bucket_used_bytes{bucket="mixed"} %d`, size))
 	want := fmt.Sprintf(`{"keys":303,"bytes":%d,"exact":true}`, size)
-	if got := expectStatus(t, n, "GET /buckets?usage=true", nil, http.StatusOK); !strings.Contains(got, want) {
+	if got := expectStatus(t, n, "GET /v1/buckets?usage=true", nil, http.StatusOK); !strings.Contains(got, want) {
 		t.Errorf("the list lacks %s: %.500s", want, got)
 	}
-	expectStatus(t, n, "PUT /kv/mixed/k v", nil, http.StatusOK)
+	expectStatus(t, n, "PUT /v1/kv/mixed/k v", nil, http.StatusOK)
 	awaitQuota(t, nodes, "mixed", true)
-	if got := expectStatus(t, n, "PUT /kv/mixed/l v", nil, http.StatusInsufficientStorage); !strings.Contains(got, "294 KiB of 294 KiB") {
+	if got := expectStatus(t, n, "PUT /v1/kv/mixed/l v", nil, http.StatusInsufficientStorage); !strings.Contains(got, "294 KiB of 294 KiB") {
 		t.Errorf("the refusal lacks the size: %s", got)
 	}
 }
@@ -130,7 +130,7 @@ func TestQuotaWithUnreachableData(t *testing.T) {
 	layout, paths := nodes[0].Views().Current().Roots()[0], make(map[kv.NodeID]string)
 	for i := 100; len(paths) < len(nodes); i++ {
 		key := kv.Key{Bucket: "b", Name: strconv.Itoa(i)}
-		paths[layout.Owners(layout.Partition(key.Hash()))[0]] = "/kv/b/" + key.Name
+		paths[layout.Owners(layout.Partition(key.Hash()))[0]] = "/v1/kv/b/" + key.Name
 	}
 	awaitSize := func(size int, running ...*Node) {
 		t.Helper()
@@ -141,7 +141,7 @@ func TestQuotaWithUnreachableData(t *testing.T) {
 				saved, _ := schema.DecodePartitionSizes(value)
 				return usage.KnownSizes{"b": saved}.SumBuckets()["b"] == uint64(size)
 			})
-			got := expectStatus(t, n, "GET /buckets?usage=true", nil, http.StatusOK)
+			got := expectStatus(t, n, "GET /v1/buckets?usage=true", nil, http.StatusOK)
 			if !strings.Contains(got, fmt.Sprintf(`"bytes":%d,`, size)) {
 				t.Errorf("the list lacks the size %d: %s", size, got)
 			}
@@ -182,7 +182,7 @@ func TestQuotaWithStaleReplica(t *testing.T) {
 	findPath := func(bucket string) string {
 		for i := 100; ; i++ {
 			if key := (kv.Key{Bucket: bucket, Name: strconv.Itoa(i)}); layout.Owners(layout.Partition(key.Hash()))[0] == stale.ID() {
-				return "/kv/" + bucket + "/" + key.Name
+				return "/v1/kv/" + bucket + "/" + key.Name
 			}
 		}
 	}
@@ -214,7 +214,7 @@ func TestQuotaWithStaleReplica(t *testing.T) {
 	}
 	// The fresh node counts as up to date until it notices that it has lost the holder.
 	waitFor(t, "the stale node counts its keys, and the list does not claim to be exact", func() bool {
-		list := expectStatus(t, fresh, "GET /buckets?usage=true", nil, http.StatusOK)
+		list := expectStatus(t, fresh, "GET /v1/buckets?usage=true", nil, http.StatusOK)
 		if !strings.Contains(list, `"bytes":8000,`) {
 			t.Fatalf("the list is stale: %s", list)
 		}
@@ -226,7 +226,7 @@ func TestQuotaWithStaleReplica(t *testing.T) {
 		reports := stale.sizes.last.Load().source.Reports
 		return len(reports) == 1 && reports[stale.ID()].Layout != ""
 	})
-	expectStatus(t, stale, "PUT /kv/emptied/new?w=1 "+strings.Repeat("x", 97), nil, http.StatusOK)
+	expectStatus(t, stale, "PUT /v1/kv/emptied/new?w=1 "+strings.Repeat("x", 97), nil, http.StatusOK)
 	awaitSizes(8000, 100, stale)
 }
 

@@ -56,7 +56,7 @@ func TestCancelledJoinQuarantinesCopies(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 	nodes := startCluster(t, 1)
-	put := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/kv/b/ann", nil, strings.NewReader("milk"))
+	put := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/v1/kv/b/ann", nil, strings.NewReader("milk"))
 	if put.status != http.StatusNoContent {
 		t.Fatal(put)
 	}
@@ -91,7 +91,7 @@ func TestCancelledJoinQuarantinesCopies(t *testing.T) {
 	}
 	waitFor(t, "the copy is in quarantine", func() bool { return !hasRecords() && n.Quarantine().Len() == 1 })
 	waitReady(t, n)
-	if got := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/ann", nil, nil); got.body != "milk" {
+	if got := doRequest(t, http.MethodGet, n.ClientURL()+"/v1/kv/b/ann", nil, nil); got.body != "milk" {
 		t.Errorf("read through the non-member: %+v", got)
 	}
 }
@@ -113,7 +113,7 @@ func TestCleanupAfterRebalancing(t *testing.T) {
 	for _, n := range nodes {
 		waitReady(t, n)
 	}
-	url := func(n *Node, i int) string { return fmt.Sprintf("%s/kv/b/k%d", n.ClientURL(), i) }
+	url := func(n *Node, i int) string { return fmt.Sprintf("%s/v1/kv/b/k%d", n.ClientURL(), i) }
 	for i := range keys {
 		if res := doRequest(t, http.MethodPut, url(nodes[i%4], i), nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
 			t.Fatalf("put: %d %s", res.status, res.body)
@@ -185,7 +185,7 @@ func TestRemovedNodeComesBack(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	nodes := startCluster(t, 3)
-	put := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/kv/b/ann?w=3", nil, strings.NewReader("milk"))
+	put := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/v1/kv/b/ann?w=3", nil, strings.NewReader("milk"))
 	if put.status != http.StatusNoContent {
 		t.Fatal(put)
 	}
@@ -210,7 +210,7 @@ func TestRemovedNodeComesBack(t *testing.T) {
 	if became, removed := resolveQuarantined(t, n, "restore", listQuarantine(t, n)["ann"]); became != quarantine.AlreadyPresent || !removed {
 		t.Errorf("restoring a record that the others hold: %s, removed %t", became, removed)
 	}
-	if got := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/ann", nil, nil); got.body != "milk" {
+	if got := doRequest(t, http.MethodGet, n.ClientURL()+"/v1/kv/b/ann", nil, nil); got.body != "milk" {
 		t.Errorf("through the new node: %+v", got)
 	}
 	waitFor(t, "the members see the new node", func() bool { return nodes[0].gossip.Alive(n.ID()) })

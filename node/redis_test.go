@@ -411,7 +411,7 @@ func TestRedisDatabaseKeepsItsBucket(t *testing.T) {
 	n := startRedis(t, 3)[0]
 	runRedis(t, n, "SET k v")
 	for _, name := range []string{"redis-0", "redis-0~tag", "redis-0~slot"} {
-		res := doRequest(t, http.MethodPut, n.ClientURL()+"/buckets/"+name, nil, strings.NewReader(`{"policy": "lww", "home": true}`))
+		res := doRequest(t, http.MethodPut, n.ClientURL()+"/v1/buckets/"+name, nil, strings.NewReader(`{"policy": "lww", "home": true}`))
 		if res.status != http.StatusConflict || !strings.Contains(res.body, "redis-0~one") {
 			t.Errorf("creating %s: %+v, want a refusal that names the database's bucket", name, res)
 		}

@@ -57,7 +57,7 @@ func isMember(n, of *Node) bool {
 func TestRejoinReplacesTheLostMember(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
-	put := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/kv/b/ann?w=3", nil, strings.NewReader("milk"))
+	put := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/v1/kv/b/ann?w=3", nil, strings.NewReader("milk"))
 	if put.status != http.StatusNoContent {
 		t.Fatal(put)
 	}

@@ -30,7 +30,7 @@ func TestQuarantineIsListed(t *testing.T) {
 	n := startCluster(t, 1)[0]
 	large := strings.Repeat("x", 2*kv.InlineLimit)
 	for i := range 3 {
-		target := fmt.Sprintf("%s/kv/b/k%d?n=1", n.ClientURL(), i)
+		target := fmt.Sprintf("%s/v1/kv/b/k%d?n=1", n.ClientURL(), i)
 		if res := doRequest(t, http.MethodPut, target, nil, strings.NewReader(large)); res.status != http.StatusNoContent {
 			t.Fatalf("%d %s", res.status, res.body)
 		}
@@ -54,7 +54,7 @@ func TestQuarantineIsListed(t *testing.T) {
 	found := make(map[string]record)
 	for next, pages := "?limit=2", 0; next != ""; pages++ {
 		page.Next, page.Records = "", nil
-		res := doRequest(t, http.MethodGet, n.AdminURL()+"/quarantine"+next, nil, nil)
+		res := doRequest(t, http.MethodGet, n.AdminURL()+"/v1/quarantine"+next, nil, nil)
 		if err := json.Unmarshal([]byte(res.body), &page); err != nil || page.Total != 3 || pages > 1 {
 			t.Fatalf("page %d: %v, %d %s", pages, err, res.status, res.body)
 		}
@@ -73,11 +73,11 @@ func TestQuarantineIsListed(t *testing.T) {
 	if err := n.Replica().RecoverReapNumber(t.Context(), p, n.Replica().ReapNumber(p)+1); err != nil {
 		t.Fatal(err)
 	}
-	res := doRequest(t, http.MethodGet, n.AdminURL()+"/quarantine", nil, nil)
+	res := doRequest(t, http.MethodGet, n.AdminURL()+"/v1/quarantine", nil, nil)
 	if !strings.Contains(res.body, "maybe_deleted") {
 		t.Errorf("after a garbage collection round: %s", res.body)
 	}
-	res = doRequest(t, http.MethodGet, n.AdminURL()+"/replica/b/k1?values=true", nil, nil)
+	res = doRequest(t, http.MethodGet, n.AdminURL()+"/v1/replica/b/k1?values=true", nil, nil)
 	if !strings.Contains(res.body, `"record":null`) || !strings.Contains(res.body, `"quarantine":{`) || len(res.body) < len(large) {
 		t.Errorf("/replica shows %.500s", res.body)
 	}
@@ -98,17 +98,17 @@ func TestItemsComeOutOfQuarantine(t *testing.T) {
 	}
 	post := func(target, body string) { t.Helper(); ask(http.MethodPost, n.ClientURL()+target+"?n=1", body) }
 	get := func(target string) string { t.Helper(); return ask(http.MethodGet, n.ClientURL()+target+"?n=1", "") }
-	post("/set/cart/ann", `{"add": ["milk", "a/b c&d", {"base64": "/w=="}]}`)
-	post("/hash/cart/ann", `{"set": {"name": "Ann", "city": "Rome"}, "add": {"logins": 3}}`)
-	post("/set/cart/bob", `{"add": ["tea"]}`)
-	post("/expire/cart/bob", `{"ttl": "1h"}`)
-	ends := get("/expire/cart/bob")
-	post("/zset/game/top", `{"set": {"cid": 3}, "add": {"bob": 1.5}}`)
-	post("/counter/site/visits", `{"add": 5}`)
+	post("/v1/set/cart/ann", `{"add": ["milk", "a/b c&d", {"base64": "/w=="}]}`)
+	post("/v1/hash/cart/ann", `{"set": {"name": "Ann", "city": "Rome"}, "add": {"logins": 3}}`)
+	post("/v1/set/cart/bob", `{"add": ["tea"]}`)
+	post("/v1/expire/cart/bob", `{"ttl": "1h"}`)
+	ends := get("/v1/expire/cart/bob")
+	post("/v1/zset/game/top", `{"set": {"cid": 3}, "add": {"bob": 1.5}}`)
+	post("/v1/counter/site/visits", `{"add": 5}`)
 	if _, err := n.Quarantine().QuarantineAll(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	post("/hash/cart/ann", `{"set": {"city": "Oslo"}}`)
+	post("/v1/hash/cart/ann", `{"set": {"city": "Oslo"}}`)
 
 	type record struct {
 		Bucket   string `json:"bucket"`
@@ -124,7 +124,7 @@ func TestItemsComeOutOfQuarantine(t *testing.T) {
 				Records []record `json:"records"`
 				Next    string   `json:"next"`
 			}
-			body := ask(http.MethodGet, n.AdminURL()+"/quarantine?limit=1"+after, "")
+			body := ask(http.MethodGet, n.AdminURL()+"/v1/quarantine?limit=1"+after, "")
 			if err := json.Unmarshal([]byte(body), &page); err != nil {
 				t.Fatal(err)
 			}
@@ -137,7 +137,7 @@ func TestItemsComeOutOfQuarantine(t *testing.T) {
 	decide := func(what string, records []record) {
 		t.Helper()
 		for _, r := range records {
-			target := fmt.Sprintf("%s/quarantine/%s/%s/%s?hash=%s", n.AdminURL(), what, r.Bucket, r.Key, r.Hash)
+			target := fmt.Sprintf("%s/v1/quarantine/%s/%s/%s?hash=%s", n.AdminURL(), what, r.Bucket, r.Key, r.Hash)
 			if r.ItemKind != "" {
 				target += "&item_kind=" + r.ItemKind + "&item=" + r.Item
 			}
@@ -155,12 +155,12 @@ func TestItemsComeOutOfQuarantine(t *testing.T) {
 		t.Errorf("not discarded: %+v", left)
 	}
 	for target, want := range map[string]string{
-		"/set/cart/ann":        `{"items":["a/b c&d","milk",{"base64":"/w=="}]}`,
-		"/hash/cart/ann":       `{"items":{"city":"Oslo","logins":"3","name":"Ann"}}`,
-		"/set/cart/bob":        `{"items":["tea"]}`,
-		"/expire/cart/bob":     ends,
-		"/zset/game/top":       `{"items":[{"item":"bob","score":1.5},{"item":"cid","score":3}]}`,
-		"/counter/site/visits": `{"value":5}`,
+		"/v1/set/cart/ann":        `{"items":["a/b c&d","milk",{"base64":"/w=="}]}`,
+		"/v1/hash/cart/ann":       `{"items":{"city":"Oslo","logins":"3","name":"Ann"}}`,
+		"/v1/set/cart/bob":        `{"items":["tea"]}`,
+		"/v1/expire/cart/bob":     ends,
+		"/v1/zset/game/top":       `{"items":[{"item":"bob","score":1.5},{"item":"cid","score":3}]}`,
+		"/v1/counter/site/visits": `{"value":5}`,
 	} {
 		if got := get(target); got != want {
 			t.Errorf("%s: %s, want %s", target, got, want)
@@ -180,7 +180,7 @@ func listQuarantine(t *testing.T, n *Node) map[string]quarantineEntry {
 	var page struct {
 		Records []quarantineEntry `json:"records"`
 	}
-	res := doRequest(t, http.MethodGet, n.AdminURL()+"/quarantine", nil, nil)
+	res := doRequest(t, http.MethodGet, n.AdminURL()+"/v1/quarantine", nil, nil)
 	if err := json.Unmarshal([]byte(res.body), &page); err != nil {
 		t.Fatalf("%v: %d %s", err, res.status, res.body)
 	}
@@ -201,7 +201,7 @@ func resolveQuarantined(t *testing.T, n *Node, what string, r quarantineEntry) (
 			Became string `json:"became"`
 		} `json:"siblings"`
 	}
-	res := doRequest(t, http.MethodPost, n.AdminURL()+"/quarantine/"+what+"/b/"+r.Key+"?hash="+r.Hash, nil, nil)
+	res := doRequest(t, http.MethodPost, n.AdminURL()+"/v1/quarantine/"+what+"/b/"+r.Key+"?hash="+r.Hash, nil, nil)
 	if err := json.Unmarshal([]byte(res.body), &out); err != nil || res.status != http.StatusOK {
 		t.Fatalf("%s %s: %v, %d %s", what, r.Key, err, res.status, res.body)
 	}
@@ -219,7 +219,7 @@ func TestRestoreFromQuarantine(t *testing.T) {
 	nodes, cfgs := startReaping(t, 3)
 	n1 := nodes[0]
 	const held, stopped = 1, 2 // indexes of the node that is rolled back, and of a node that is down for a while
-	url := func(key, query string) string { return n1.ClientURL() + "/kv/b/" + key + query }
+	url := func(key, query string) string { return n1.ClientURL() + "/v1/kv/b/" + key + query }
 	put := func(key, query, value string, header map[string]string) {
 		t.Helper()
 		if res := doRequest(t, http.MethodPut, url(key, query), header, strings.NewReader(value)); res.status != http.StatusNoContent {
@@ -236,7 +236,7 @@ func TestRestoreFromQuarantine(t *testing.T) {
 		t.Helper()
 		waitFor(t, key+" is garbage-collected", func() bool {
 			return !slices.ContainsFunc(nodes, func(n *Node) bool {
-				return !strings.Contains(doRequest(t, http.MethodGet, n.AdminURL()+"/replica/b/"+key, nil, nil).body, `"record":null`)
+				return !strings.Contains(doRequest(t, http.MethodGet, n.AdminURL()+"/v1/replica/b/"+key, nil, nil).body, `"record":null`)
 			})
 		})
 	}
@@ -396,7 +396,7 @@ func TestQuarantineRequestsRefused(t *testing.T) {
 	refused := func(why, key, hash string, status int, want string) {
 		t.Helper()
 		for _, what := range []string{"restore", "discard"} {
-			target := fmt.Sprintf("%s/quarantine/%s/b/%s?hash=%s", n.AdminURL(), what, key, hash)
+			target := fmt.Sprintf("%s/v1/quarantine/%s/b/%s?hash=%s", n.AdminURL(), what, key, hash)
 			if res := doRequest(t, http.MethodPost, target, nil, nil); res.status != status || !strings.Contains(res.body, want) {
 				t.Errorf("%s %s: %d %s", what, why, res.status, res.body)
 			}
@@ -408,7 +408,7 @@ func TestQuarantineRequestsRefused(t *testing.T) {
 	refused("a missing record", "x", k.Hash, http.StatusNotFound, "see starling quarantine")
 	refused("a wrong hash", "k", "0123456789abcdef", http.StatusPreconditionFailed, "list it again")
 
-	target := n.AdminURL() + "/quarantine/restore/b/k?hash=" + k.Hash
+	target := n.AdminURL() + "/v1/quarantine/restore/b/k?hash=" + k.Hash
 	res := doRequest(t, http.MethodPost, target, nil, nil)
 	if res.status == http.StatusOK || !strings.Contains(res.body, "n2") || listQuarantine(t, n)["k"] != k {
 		t.Errorf("without a quorum: %d %s", res.status, res.body)
@@ -444,7 +444,7 @@ func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 	n2 := startNode(t, testConfig(t, 1, 2, []string{n1.gossip.Address()}))
 	waitReady(t, n1)
 	waitReady(t, n2)
-	res := doRequest(t, http.MethodPut, n1.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("milk"))
+	res := doRequest(t, http.MethodPut, n1.ClientURL()+"/v1/kv/b/k?n=2&w=2", nil, strings.NewReader("milk"))
 	if res.status != http.StatusNoContent {
 		t.Fatalf("%d %s", res.status, res.body)
 	}
@@ -471,7 +471,7 @@ func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 	if err := n2.Store().SubmitStep(storage.Step{Run: busy, Done: func(error) {}}); err != nil {
 		t.Fatal(err)
 	}
-	target := n1.AdminURL() + "/quarantine/restore/b/k?hash=" + k.Hash
+	target := n1.AdminURL() + "/v1/quarantine/restore/b/k?hash=" + k.Hash
 	res = doRequest(t, http.MethodPost, target, nil, nil)
 	if res.status == http.StatusOK || !strings.Contains(res.body, `"outcome":"unknown"`) {
 		t.Fatalf("while a replica's store is blocked: %d %s", res.status, res.body)
@@ -485,7 +485,7 @@ func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 			t.Errorf("%s: %s, removed=%v", n.cfg.Name, became, removed)
 		}
 	}
-	if got := doRequest(t, http.MethodGet, n2.ClientURL()+"/kv/b/k?n=2&r=2", nil, nil); got.status != http.StatusOK || got.body != "milk" {
+	if got := doRequest(t, http.MethodGet, n2.ClientURL()+"/v1/kv/b/k?n=2&r=2", nil, nil); got.status != http.StatusOK || got.body != "milk" {
 		t.Errorf("%d %s", got.status, got.body)
 	}
 }

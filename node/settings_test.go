@@ -83,7 +83,7 @@ func TestEditedDefaultNAndZone(t *testing.T) {
 		isRefused bool
 	}{{2, "b/k", true}, {2, "b/k?n=3", false}, {2, "pinned/k", false}, {0, "b/other", false}} {
 		for _, method := range []string{http.MethodPut, http.MethodGet} {
-			res := doRequest(t, method, nodes[c.node].ClientURL()+"/kv/"+c.path, nil, nil)
+			res := doRequest(t, method, nodes[c.node].ClientURL()+"/v1/kv/"+c.path, nil, nil)
 			if strings.Contains(res.body, "default-n=1 on this node") != c.isRefused || (res.status >= 300) != c.isRefused {
 				t.Errorf("%s %+v: %d %s", method, c, res.status, res.body)
 			}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/parse"
 )
 
 const (
@@ -88,7 +89,7 @@ func writeStartupResponse(w io.Writer, req *http.Request, reason string) error {
 		Header: http.Header{"Content-Type": {"text/plain; charset=utf-8"}},
 	}
 	var body string
-	switch req.URL.Path {
+	switch strings.TrimPrefix(req.URL.Path, parse.V1) {
 	case "/livez":
 		res.StatusCode, body = http.StatusOK, "ok\n"
 	case "/readyz":

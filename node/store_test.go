@@ -54,7 +54,7 @@ func TestDamagedLog(t *testing.T) {
 	const keys = 200
 	for round, damaged := range []bool{false, true} {
 		for i := range keys {
-			url := nodes[0].ClientURL() + "/kv/b/" + strconv.Itoa(round*keys+i) + "?w=3"
+			url := nodes[0].ClientURL() + "/v1/kv/b/" + strconv.Itoa(round*keys+i) + "?w=3"
 			if res := doRequest(t, http.MethodPut, url, nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
 				t.Fatalf("put: %d %s", res.status, res.body)
 			}
@@ -74,7 +74,7 @@ func TestDamagedLog(t *testing.T) {
 		waitReady(t, nodes[2])
 		waitFor(t, "the node is in sync", func() bool { return nodes[2].Tracker().Stats().OutOfSync == 0 })
 		for i := range (round + 1) * keys {
-			url := nodes[2].AdminURL() + "/replica/b/" + strconv.Itoa(i)
+			url := nodes[2].AdminURL() + "/v1/replica/b/" + strconv.Itoa(i)
 			if res := doRequest(t, http.MethodGet, url, nil, nil); strings.Contains(res.body, `"record":null`) {
 				t.Fatalf("damaged: %v: key %d is missing: %s", damaged, i, res.body)
 			}
@@ -124,7 +124,7 @@ func TestReplicationFactorChange(t *testing.T) {
 	if err := restart(1); err != nil {
 		t.Fatal("a node without data refused the change:", err)
 	}
-	for _, request := range []string{"PUT /kv/carts/ann", "PUT /kv/emptied/bob", "DELETE /kv/emptied/bob"} {
+	for _, request := range []string{"PUT /v1/kv/carts/ann", "PUT /v1/kv/emptied/bob", "DELETE /v1/kv/emptied/bob"} {
 		method, path, _ := strings.Cut(request, " ")
 		if res := doRequest(t, method, n.ClientURL()+path+"?overwrite=true", nil, nil); res.status >= http.StatusMultipleChoices {
 			t.Fatalf("%s: %+v", request, res)
@@ -155,7 +155,7 @@ func TestReplicationFactorChange(t *testing.T) {
 	if err := restart(3); err != nil {
 		t.Fatal(err)
 	}
-	res, value := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/carts/ann", nil, nil), runRedis(t, n, "GET k")
+	res, value := doRequest(t, http.MethodGet, n.ClientURL()+"/v1/kv/carts/ann", nil, nil), runRedis(t, n, "GET k")
 	if res.status != http.StatusOK || value != "v" {
 		t.Errorf("after the change, HTTP returned %+v, and Redis %q", res, value)
 	}

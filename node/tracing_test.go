@@ -102,7 +102,7 @@ func TestTraces(t *testing.T) {
 		waitReady(t, n)
 		waitFor(t, "the releases of all nodes", func() bool { return n.OldestRelease() == n.ReleaseOf(n.ID()) })
 	}
-	if res := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/buckets/h", nil, strings.NewReader(`{"home": true}`)); res.status != 200 {
+	if res := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/v1/buckets/h", nil, strings.NewReader(`{"home": true}`)); res.status != 200 {
 		t.Fatal(res.body)
 	}
 	t.Run("routes", func(t *testing.T) { checkTracedRoutes(t, nodes) })
@@ -169,7 +169,7 @@ func checkHomeTrace(t *testing.T, ordered []*Node) {
 		t.Errorf("the trace does not show the late replica's queue: %+v", got)
 	}
 	stallDisk(t, slow)
-	doRequest(t, http.MethodPut, outsider.ClientURL()+"/kv/h/k?w=all", map[string]string{"traceparent": exampleTraceparent}, nil)
+	doRequest(t, http.MethodPut, outsider.ClientURL()+"/v1/kv/h/k?w=all", map[string]string{"traceparent": exampleTraceparent}, nil)
 	e, want := readNewestSlow(t, outsider), "replica "+slow.cfg.Name+" via "+home.cfg.Name
 	if e.Quorum.String() != "n=3 w=all" || !strings.HasPrefix(e.WaitedFor.String(), want) || e.Traceparent != exampleTraceparent {
 		t.Errorf("got the slow log entry %+v, want a wait for %s", e, want)

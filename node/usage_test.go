@@ -29,7 +29,7 @@ func TestInspectData(t *testing.T) {
 		t.Helper()
 		waitFor(t, "the usage on "+n.cfg.Name, func() bool {
 			var list schema.BucketList
-			send(http.MethodGet, n.ClientURL()+"/buckets?usage=true", "", header, &list)
+			send(http.MethodGet, n.ClientURL()+"/v1/buckets?usage=true", "", header, &list)
 			got := make(map[string]schema.Usage)
 			for _, b := range list.Buckets {
 				got[b.Bucket.Bucket] = *b.Usage
@@ -38,13 +38,13 @@ func TestInspectData(t *testing.T) {
 		})
 	}
 	url := nodes[0].ClientURL()
-	send(http.MethodPut, url+"/buckets/empty", "", nil, nil)
-	send(http.MethodPut, url+"/kv/carts/ann?w=all", "milk", nil, nil)
-	send(http.MethodPut, url+"/kv/files/a?w=all", strings.Repeat("x", 100_000), nil, nil)
-	send(http.MethodPost, url+"/hash/users/7?w=all", `{"set":{"name":"Ann","city":"Rome"}}`, nil, nil)
-	send(http.MethodPut, url+"/kv/gone/k?w=all", "v", nil, nil)
-	read := doRequest(t, http.MethodGet, url+"/kv/gone/k", nil, nil)
-	send(http.MethodDelete, url+"/kv/gone/k?w=all", "", map[string]string{"X-Starling-Context": read.header.Get("X-Starling-Context")}, nil)
+	send(http.MethodPut, url+"/v1/buckets/empty", "", nil, nil)
+	send(http.MethodPut, url+"/v1/kv/carts/ann?w=all", "milk", nil, nil)
+	send(http.MethodPut, url+"/v1/kv/files/a?w=all", strings.Repeat("x", 100_000), nil, nil)
+	send(http.MethodPost, url+"/v1/hash/users/7?w=all", `{"set":{"name":"Ann","city":"Rome"}}`, nil, nil)
+	send(http.MethodPut, url+"/v1/kv/gone/k?w=all", "v", nil, nil)
+	read := doRequest(t, http.MethodGet, url+"/v1/kv/gone/k", nil, nil)
+	send(http.MethodDelete, url+"/v1/kv/gone/k?w=all", "", map[string]string{"X-Starling-Context": read.header.Get("X-Starling-Context")}, nil)
 	want := map[string]schema.Usage{
 		"empty": {Exact: true}, "carts": {Keys: 1, Bytes: 7, Exact: true}, "files": {Keys: 1, Bytes: 100_001, Exact: true},
 		"users": {Keys: 1, Bytes: 16, Exact: true},
@@ -53,12 +53,12 @@ func TestInspectData(t *testing.T) {
 		awaitUsage(n, nil, want)
 	}
 	var plain schema.BucketList
-	if send(http.MethodGet, url+"/buckets", "", nil, &plain); len(plain.Buckets) != 1 || plain.Buckets[0].Usage != nil {
+	if send(http.MethodGet, url+"/v1/buckets", "", nil, &plain); len(plain.Buckets) != 1 || plain.Buckets[0].Usage != nil {
 		t.Errorf("without usage=true: %+v", plain)
 	}
 
 	var key schema.Explanation
-	send(http.MethodGet, nodes[0].AdminURL()+"/explain/users/7", "", nil, &key)
+	send(http.MethodGet, nodes[0].AdminURL()+"/v1/explain/users/7", "", nil, &key)
 	for _, h := range key.Preference {
 		holds := len(h.Collections) == 1 && h.Collections[0].Kind == "hash" && h.Collections[0].Records == 2
 		if holds != h.Owner || len(key.CollectionsDiffer) > 0 {
@@ -73,7 +73,7 @@ func TestInspectData(t *testing.T) {
 	defer conn.Close()
 	waitFor(t, "the resources of n2", func() bool {
 		var all schema.Nodes
-		send(http.MethodGet, nodes[0].AdminURL()+"/nodes", "", nil, &all)
+		send(http.MethodGet, nodes[0].AdminURL()+"/v1/nodes", "", nil, &all)
 		if all.Nodes[1].Repairs == nil {
 			return false
 		}

@@ -103,7 +103,7 @@ func (c *Change) joinStep(t *trial, part *ChangePart, name string, kill bool) st
 			func(ctx context.Context) error {
 				begun := time.Now()
 				var plan rebalance.Plan
-				target := t.Nodes[0].Admin + "/change?order=" + string(rebalance.KindJoin) + "&nodes=" + newNode.Name
+				target := t.Nodes[0].Admin + "/v1/change?order=" + string(rebalance.KindJoin) + "&nodes=" + newNode.Name
 				err := t.Request(ctx, http.MethodPost, target, &plan)
 				if err == nil && kill {
 					err = c.killWhileCopying(t, newNode)(ctx)
@@ -143,7 +143,7 @@ func (c *Change) awaitChange(t *trial, part *ChangePart) step {
 	last := time.Now()
 	return waitUntil(c.Patience, "rebalancing has not finished", func(ctx context.Context) (bool, error) {
 		var now schema.Cluster
-		if err := t.Request(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &now); err != nil || now.Change == nil {
+		if err := t.Request(ctx, http.MethodGet, t.Nodes[0].Client+"/v1/cluster", &now); err != nil || now.Change == nil {
 			return err == nil, err
 		}
 		if len(now.Change.InForce) > 1 {

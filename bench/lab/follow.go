@@ -143,7 +143,7 @@ func (t *followTrial) fillHashes(ctx context.Context) error {
 		for i := range fields {
 			fields[i] = fmt.Sprintf(`"%s-%d":"0"`, key, i)
 		}
-		return "/hash/busy/large", `{"set":{` + strings.Join(fields, ",") + `}}`
+		return "/v1/hash/busy/large", `{"set":{` + strings.Join(fields, ",") + `}}`
 	}})
 	return t.followed.Fill(ctx, "preload: hash", fill)
 }
@@ -155,7 +155,7 @@ func writeField(key string) (path, body string) {
 	if name < "5" {
 		name = "large"
 	}
-	return "/hash/busy/" + name, fmt.Sprintf(`{"set":{"%s-0":"%d"}}`, key, time.Now().UnixNano())
+	return "/v1/hash/busy/" + name, fmt.Sprintf(`{"set":{"%s-0":"%d"}}`, key, time.Now().UnixNano())
 }
 
 func (t *followTrial) delayZones(delay time.Duration) step {

@@ -33,7 +33,7 @@ clusters run at the same time and are measured in turn, because a machine's spee
 can change within minutes by more than the effect. Results are medians.
 
 With more than three nodes, most requests reach a node that is not a replica of
-their key. ROUTED clients read the layout from /cluster and use the first replica.
+their key. ROUTED clients read the layout from /v1/cluster and use the first replica.
 IDLE is the number of cores used without requests, which every result includes.
 
 Examples:
@@ -173,7 +173,7 @@ func (r *GrowthRow) measureRound(ctx context.Context) error {
 // routedDial returns a dial function whose connections send each request to the first replica of its key.
 func (t *trial) routedDial(ctx context.Context) (bench.Dial, error) {
 	var c schema.Cluster
-	if err := t.Request(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &c); err != nil {
+	if err := t.Request(ctx, http.MethodGet, t.Nodes[0].Client+"/v1/cluster", &c); err != nil {
 		return nil, err
 	}
 	if c.Layout == nil || bits.OnesCount(uint(len(c.Layout.Partitions))) != 1 {

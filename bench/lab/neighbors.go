@@ -70,12 +70,12 @@ func (c *Neighbors) Measure(ctx context.Context, p *Program) (Outcome, error) {
 		n := &neighborTrial{trial: t, report: r}
 		t.addHeading(&n.table, r.Machine, fmt.Sprintf("%d nodes", c.Nodes))
 		n.table.addRow("BESIDE", "PER SECOND", "p50 ms", "p99", "FAILED", "REFUSED", "EVICTED", "GOALS")
-		flood := greed{name: "a flood", connections: c.FloodConnections, target: "PUT /kv/greedy/k#?overwrite=true", body: "v", repeats: true}
+		flood := greed{name: "a flood", connections: c.FloodConnections, target: "PUT /v1/kv/greedy/k#?overwrite=true", body: "v", repeats: true}
 		slow := greed{
-			name: "slow readers", connections: slowReaders, target: "POST /batch", stalls: true,
+			name: "slow readers", connections: slowReaders, target: "POST /v1/batch", stalls: true,
 			body: `{"requests": [{"get": "greedy/large"}, {"get": "greedy/large"}, {"get": "greedy/large"}, {"get": "greedy/large"}]}`,
 		}
-		watches := greed{name: "watches", connections: c.Watches, target: "GET /watch/greedy?from=now&prefix=w#"}
+		watches := greed{name: "watches", connections: c.Watches, target: "GET /v1/watch/greedy?from=now&prefix=w#"}
 		return []step{
 			t.preloadKeys, n.prepareUsers,
 			n.measureBeside(&r.Alone, greed{name: "nothing"}), n.measureBeside(&r.Flood, flood),
@@ -135,7 +135,7 @@ func (n *neighborTrial) prepareUsers(ctx context.Context) error {
 	node := n.Nodes[0].Client
 	n.adminToken, n.link.Endpoints = secrets.Admins().Token(), []string{node}
 	for _, token := range []*string{&n.link.Token, &n.greedyToken} {
-		reply, err := n.sendAsAdmin(ctx, http.MethodPost, node+"/tokens", `{"role": "write"}`)
+		reply, err := n.sendAsAdmin(ctx, http.MethodPost, node+"/v1/tokens", `{"role": "write"}`)
 		if err != nil {
 			return err
 		}
@@ -147,10 +147,10 @@ func (n *neighborTrial) prepareUsers(ctx context.Context) error {
 		}
 	}
 	// Twelve copies leave less of the node's memory than one value of the modest user needs.
-	if _, err := n.sendAsAdmin(ctx, http.MethodPut, node+"/kv/greedy/large", strings.Repeat("x", 4<<20)); err != nil {
+	if _, err := n.sendAsAdmin(ctx, http.MethodPut, node+"/v1/kv/greedy/large", strings.Repeat("x", 4<<20)); err != nil {
 		return err
 	}
-	_, err = n.sendAsAdmin(ctx, http.MethodPut, node+"/access", `{"closed": true}`)
+	_, err = n.sendAsAdmin(ctx, http.MethodPut, node+"/v1/access", `{"closed": true}`)
 	return err
 }
 

@@ -139,7 +139,7 @@ func (c *Return) refillStep(t *trial, r *ReturnReport, load func(*bench.Config))
 			return false, nil //nolint:nilerr // waitUntil reports the timeout
 		}
 		var now schema.Cluster
-		if err := t.Request(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &now); err != nil || now.Change != nil {
+		if err := t.Request(ctx, http.MethodGet, t.Nodes[0].Client+"/v1/cluster", &now); err != nil || now.Change != nil {
 			return false, err
 		}
 		m, err := bench.Scrape(ctx, t.Nodes[len(t.Nodes)-1].Admin)

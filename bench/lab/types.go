@@ -57,7 +57,7 @@ const (
 
 func typesRows() []TypesRow {
 	add := func(set, item string) (path, body string) {
-		return "/set/bench/" + set, fmt.Sprintf(`{"add":[%q]}`, item)
+		return "/v1/set/bench/" + set, fmt.Sprintf(`{"add":[%q]}`, item)
 	}
 	get := func(path string) func(string) (string, string) {
 		return func(string) (string, string) { return path, "" }
@@ -68,13 +68,13 @@ func typesRows() []TypesRow {
 			return add("set-"+key[max(0, len(key)-setsOf100):], key)
 		}},
 		{Name: "add to one set", Than: rowAdd, Goal: 1.2, fill: true, request: func(key string) (string, string) { return add("large", key) }},
-		{Name: "add to one counter", Than: rowPut, request: func(string) (string, string) { return "/counter/bench/visits", `{"add":1}` }},
-		{Name: rowGet, reads: true, request: get("/kv/bench/kib")},
-		{Name: "get a hash of 10", Than: rowGet, Goal: 2, reads: true, request: get("/hash/bench/ten")},
+		{Name: "add to one counter", Than: rowPut, request: func(string) (string, string) { return "/v1/counter/bench/visits", `{"add":1}` }},
+		{Name: rowGet, reads: true, request: get("/v1/kv/bench/kib")},
+		{Name: "get a hash of 10", Than: rowGet, Goal: 2, reads: true, request: get("/v1/hash/bench/ten")},
 		{Name: "add to a sorted set", Than: rowAdd, fill: true, request: func(key string) (string, string) {
-			return "/zset/bench/top", fmt.Sprintf(`{"set":{%q:%s}}`, key, strings.TrimLeft(key[1:len(key)-1], "0")+key[len(key)-1:])
+			return "/v1/zset/bench/top", fmt.Sprintf(`{"set":{%q:%s}}`, key, strings.TrimLeft(key[1:len(key)-1], "0")+key[len(key)-1:])
 		}},
-		{Name: "get its 10 highest scores", Than: rowGet, reads: true, request: get("/zset/bench/top?by=score&order=desc&limit=10")},
+		{Name: "get its 10 highest scores", Than: rowGet, reads: true, request: get("/v1/zset/bench/top?by=score&order=desc&limit=10")},
 	}
 }
 
@@ -131,7 +131,7 @@ func (t *trial) fillTypes(rows []TypesRow) step {
 	body := `{"set":{` + strings.Join(fields, ",") + `}}`
 	return inSequence(append(steps,
 		t.writeOnce(&TypesRow{}, "kib", 1<<10),
-		t.writeOnce(&TypesRow{request: func(string) (string, string) { return "/hash/bench/ten", body }}, "", 0))...)
+		t.writeOnce(&TypesRow{request: func(string) (string, string) { return "/v1/hash/bench/ten", body }}, "", 0))...)
 }
 
 // writeOnce returns a step that sends one write of the kind that r describes.

@@ -107,7 +107,7 @@ func (c *WhatIf) measureRow(ctx context.Context, t *trial, row *WhatIfRow) error
 	}
 	row.Reads, row.Writes, row.Missed, row.MissedByAnswer = l.reads.Load(), l.writes.Load(), l.missed.Load(), l.missedByAnswer.Load()
 	var got schema.WhatIf
-	if err := t.Request(ctx, http.MethodGet, t.adminURLs[0]+"/whatif/"+l.link.Bucket, &got); err != nil {
+	if err := t.Request(ctx, http.MethodGet, t.adminURLs[0]+"/v1/whatif/"+l.link.Bucket, &got); err != nil {
 		return err
 	}
 	if i := slices.IndexFunc(got.ByR, func(o whatif.Option) bool { return o.Now && o.Missed != nil }); i >= 0 {

@@ -68,7 +68,7 @@ async def start(directory):
         server.reading = asyncio.create_task(server.stdout.read())  # drain its output, so that it never blocks on the pipe
     up.update(ports)
     if options.spare:
-        with urllib.request.urlopen(f"http://127.0.0.1:{options.port_base + 101}/explain/redis-8~one/any") as answer:
+        with urllib.request.urlopen(f"http://127.0.0.1:{options.port_base + 101}/v1/explain/redis-8~one/any") as answer:
             spared.add(json.load(answer)["preference"][-1]["node"])
     return server
 

@@ -138,7 +138,7 @@ func (n *Node) onRequest(from *link, f frame) error {
 const Bucket = "bench"
 
 const (
-	prefix          = "/kv/" + Bucket + "/"
+	prefix          = "/v1/kv/" + Bucket + "/"
 	stampSize       = 8 // size of the big-endian timestamp before each value
 	shutdownTimeout = time.Second
 )

@@ -22,19 +22,15 @@ func TestMain(m *testing.M) { os.Exit(clustertest.Main(m, "../..")) }
 // A suite is one way to run a script.
 type suite struct {
 	name, script string
-	pathPrefix   string
 	greeting     []string // the first commands on the Redis connection
-	usesOldCLI   bool
 }
 
 var suites = []suite{
 	{name: "http", script: "http.txt"},
-	{name: "v1", script: "http.txt", pathPrefix: "/v1"},
-	{name: "clocks", script: "clocks.txt", pathPrefix: "/v1"},
+	{name: "clocks", script: "clocks.txt"},
 	{name: "db0", script: "redis.txt", greeting: []string{"SELECT 0"}},
 	{name: "db8", script: "redis.txt", greeting: []string{"SELECT 8", "HELLO 3"}},
 	{name: "cli", script: "cli.txt"},
-	{name: "oldcli", script: "cli.txt", usesOldCLI: true},
 }
 
 // A recording holds the observations of a suite on one cluster, with one element for each step.
@@ -59,9 +55,9 @@ func TestUpgradeKeepsBehavior(t *testing.T) {
 	allowed = slices.DeleteFunc(allowed, isPairDifference)
 	var before, after []recording
 	runConcurrently([]func(){
-		func() { t.Run("previous", func(t *testing.T) { before = recordCluster(t, previous, previous) }) },
+		func() { t.Run("previous", func(t *testing.T) { before = recordCluster(t, previous) }) },
 		func() {
-			t.Run("current", func(t *testing.T) { after = recordCluster(t, clustertest.Binary, previous) })
+			t.Run("current", func(t *testing.T) { after = recordCluster(t, clustertest.Binary) })
 		},
 	})
 	if before == nil || after == nil {
@@ -104,7 +100,7 @@ func startCluster(t *testing.T, program string, size int) []*clustertest.Node {
 }
 
 // recordCluster starts a cluster of the given binary, and returns a recording for each suite.
-func recordCluster(t *testing.T, program, oldCLI string) []recording {
+func recordCluster(t *testing.T, program string) []recording {
 	t.Helper()
 	nodes := startCluster(t, program, 5)
 	shared := newRunner(t, suite{}, nodes[0], program, "shared")
@@ -113,11 +109,8 @@ func recordCluster(t *testing.T, program, oldCLI string) []recording {
 	recordings := make([]recording, len(suites))
 	whileHealthy, whileDown := make([]func(), 0, len(suites)), make([]func(), 0, len(suites))
 	for i, s := range suites {
-		cli, steps := program, readScript(t, s.script)
-		if s.usesOldCLI {
-			cli = oldCLI
-		}
-		healthy, down := newRunner(t, s, nodes[0], cli, "healthy"), newRunner(t, s, nodes[0], cli, "down")
+		steps := readScript(t, s.script)
+		healthy, down := newRunner(t, s, nodes[0], program, "healthy"), newRunner(t, s, nodes[0], program, "down")
 		healthy.variables["up"], down.variables["up"] = "5", "4"
 		healthy.prepareData()
 		down.prepareData()
@@ -127,7 +120,7 @@ func recordCluster(t *testing.T, program, oldCLI string) []recording {
 	runConcurrently(whileHealthy)
 	nodes[4].Kill()
 	clustertest.Await(t, "n1 reports that n5 is down", func() bool {
-		_, text := clustertest.Send(http.MethodGet, nodes[0].Listen, "/cluster", "")
+		_, text := clustertest.Send(http.MethodGet, nodes[0].Listen, "/v1/cluster", "")
 		return strings.Count(text, `"alive":true`) == 4
 	})
 	runConcurrently(whileDown)

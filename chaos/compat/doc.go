@@ -1,6 +1,6 @@
 // Package compat tests that programs for the previous release still work. It sends the same HTTP requests, Redis commands
-// and CLI commands to five nodes of that release and to five of this build, first healthy and then with one node down. It
-// also runs the previous CLI against this build. The results must differ exactly as testdata/differences.txt says.
+// and CLI commands to five nodes of that release and to five of this build, first healthy and then with one node down. The
+// results must differ exactly as testdata/differences.txt says.
 //
 // The test needs the build tag e2e, and the previous release's binary in CHAOS_LAST_RELEASE. With -v -results, it logs all results.
 //
@@ -8,7 +8,7 @@
 //
 // The other files in testdata have one step per line:
 //
-//	PUT /kv/$b/ann | If-Match: $etag | milk    an HTTP request with its headers and body
+//	PUT /kv/$b/ann | If-Match: $etag | milk    an HTTP request, without the prefix /v1, with its headers and body
 //	admin GET /repairs                         the same on the admin port
 //	slow PUT /kv/$b/ann | milk                 a request whose body arrives 1.5 seconds after its headers
 //	slow REQUEST | meanwhile REQUEST           the same, but another request succeeds before the body arrives

@@ -108,10 +108,10 @@ func createPairBuckets(t *testing.T, nodes []*clustertest.Node) {
 	for name, properties := range pairBuckets {
 		r := runner{t: t, node: nodes[0], variables: map[string]string{}}
 		r.requireSuccess("PUT /buckets/" + name + " | " + properties)
-		want := r.runStep("GET /buckets/"+name, "")
+		want := r.runStep("GET /buckets/" + name)
 		for _, r.node = range nodes {
 			clustertest.Await(t, r.node.Name+" knows the bucket "+name, func() bool {
-				got := r.runStep("GET /buckets/"+name, "")
+				got := r.runStep("GET /buckets/" + name)
 				return got[resultField] == "200" && got["policy"] == want["policy"] && got["home"] == want["home"]
 			})
 		}
@@ -166,7 +166,7 @@ func runPair(t *testing.T, nodes []*clustertest.Node, p *pair, s pairSuite, roun
 		sender := runner{t: t, node: nodes[(round+side%s.nodes)%len(nodes)], variables: maps.Clone(r.variables)}
 		sender.variables["side"] = strconv.Itoa(side + 1)
 		sends[(side+round)%2] = func() {
-			o := sender.runStep(p.requests[side%len(p.requests)], "")
+			o := sender.runStep(p.requests[side%len(p.requests)])
 			responses[side] = strings.TrimSpace(o[resultField] + " " + strings.Trim(o["code"], `"`))
 		}
 	}
@@ -177,7 +177,7 @@ func runPair(t *testing.T, nodes []*clustertest.Node, p *pair, s pairSuite, roun
 	parts := append(make([]string, 0, 1+len(p.reads)), strings.Join(responses, " and "))
 	for _, step := range p.reads {
 		match := onlyPrefix.FindStringSubmatch(step)
-		o := r.runStep(match[2], "")
+		o := r.runStep(match[2])
 		maps.DeleteFunc(o, func(_, value string) bool { return value == "<nil>" }) // a null expiry must not count as present
 		o.normalizeFields(regexp.MustCompile(match[1]), hideWinner)
 		parts = append(parts, describeRead(o))

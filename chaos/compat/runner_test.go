@@ -84,7 +84,7 @@ func (r *runner) fillBucket(name string, keys int) {
 }
 
 func (r *runner) requireSuccess(step string) {
-	if o := r.runStep(step, ""); strings.IndexAny(o[resultField], "2+:%") != 0 || strings.Contains(o.String(), ".error.") {
+	if o := r.runStep(step); strings.IndexAny(o[resultField], "2+:%") != 0 || strings.Contains(o.String(), ".error.") {
 		r.t.Errorf("%.100s: %.500s", step, o)
 	}
 }
@@ -95,14 +95,14 @@ func (r *runner) runSteps(steps []string) []observation {
 	all := make([]observation, len(steps))
 	for i, step := range steps {
 		parts := onlyPrefix.FindStringSubmatch(step)
-		all[i] = r.runStep(parts[2], r.suite.pathPrefix)
+		all[i] = r.runStep(parts[2])
 		all[i].normalizeFields(regexp.MustCompile(parts[1]), strings.NewReplacer(r.variables["dir"], "$dir", r.variables["b"], "$b"))
 	}
 	return all
 }
 
 // runStep runs a step, and repeats it while a busy node refuses it without any effect.
-func (r *runner) runStep(step, pathPrefix string) (o observation) {
+func (r *runner) runStep(step string) (o observation) {
 	line, began := os.Expand(step, r.expandVariable), time.Now()
 	var err error
 	clustertest.Poll(func() bool {
@@ -115,11 +115,11 @@ func (r *runner) runStep(step, pathPrefix string) (o observation) {
 		case "cli":
 			err = r.runCLI(ctx, rest, o)
 		case "slow":
-			err = r.uploadSlowly(ctx, r.node.Listen+pathPrefix, rest, o)
+			err = r.uploadSlowly(ctx, r.node.Listen, rest, o)
 		case "admin":
-			err = r.sendHTTP(ctx, r.node.Admin+pathPrefix, rest, o)
+			err = r.sendHTTP(ctx, r.node.Admin, rest, o)
 		default:
-			err = r.sendHTTP(ctx, r.node.Listen+pathPrefix, line, o)
+			err = r.sendHTTP(ctx, r.node.Listen, line, o)
 		}
 		return o[resultField] != "-TRYAGAIN" && o["code"] != `"overloaded"` && o["code"] != `"not_ready"`
 	})
@@ -156,7 +156,7 @@ func parseRequest(ctx context.Context, base, line string) (*http.Request, error)
 		}
 	}
 	method, target, _ := strings.Cut(parts[0], " ")
-	request, err := http.NewRequestWithContext(ctx, method, "http://"+base+target, strings.NewReader(body))
+	request, err := http.NewRequestWithContext(ctx, method, "http://"+base+"/v1"+target, strings.NewReader(body))
 	if err != nil {
 		return nil, err
 	}

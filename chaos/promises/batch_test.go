@@ -22,10 +22,19 @@ type batchRequest struct {
 }
 
 type batchResult struct {
-	Status   int             `json:"status"`
-	Value    string          `json:"value"`
-	Siblings []string        `json:"siblings"`
-	Error    json.RawMessage `json:"error"`
+	Status int                     `json:"status"`
+	Values []struct{ Data string } `json:"values"`
+	Error  json.RawMessage         `json:"error"`
+}
+
+// joinValues returns the data of a read's values, sorted and separated by commas.
+func (r batchResult) joinValues() string {
+	all := make([]string, len(r.Values))
+	for i, v := range r.Values {
+		all[i] = v.Data
+	}
+	slices.Sort(all)
+	return strings.Join(all, ",")
 }
 
 func key(i int) string { return fmt.Sprintf("b/key-%07d", i) }
@@ -49,7 +58,7 @@ func (n *node) sendBatches(keys int, query string, of func(i int) batchRequest) 
 		var out struct {
 			Answers []batchResult `json:"answers"`
 		}
-		status, text := clustertest.Send(http.MethodPost, n.Listen, "/batch?timeout=60s&"+query, string(body))
+		status, text := clustertest.Send(http.MethodPost, n.Listen, "/v1/batch?timeout=60s&"+query, string(body))
 		if json.Unmarshal([]byte(text), &out) != nil || len(out.Answers) != len(list) {
 			n.T.Fatalf("broken: %s answered a batch with %d %.200s\n%s", n.Name, status, text, n.Log())
 		}
@@ -63,7 +72,7 @@ func (n *node) expectStatus(status, keys int, query string, of func(i int) batch
 	n.T.Helper()
 	for i, a := range n.sendBatches(keys, query, of) {
 		if a.Status != status {
-			n.T.Fatalf("broken: %s answered %d, not %d, for %s with %s: %.40q %s", n.Name, a.Status, status, key(i), query, a.Value, a.Error)
+			n.T.Fatalf("broken: %s answered %d, not %d, for %s with %s: %.40q %s", n.Name, a.Status, status, key(i), query, a.Values, a.Error)
 		}
 	}
 }
@@ -71,7 +80,7 @@ func (n *node) expectStatus(status, keys int, query string, of func(i int) batch
 // recordHashes returns one line with the key and the hash of each record on the node, sorted. Unlike a read,
 // it triggers no repair.
 func (n *node) recordHashes() (lines []string, ok bool) {
-	status, text := clustertest.Send(http.MethodGet, n.Admin, "/replica?partition=0-1023&brief=true", "")
+	status, text := clustertest.Send(http.MethodGet, n.Admin, "/v1/replica?partition=0-1023&brief=true", "")
 	return slices.Sorted(strings.Lines(text)), status == http.StatusOK
 }
 
@@ -89,7 +98,7 @@ func haveSameRecords(all []*node, records int) bool {
 func (n *node) awaitPeers(t *testing.T) {
 	t.Helper()
 	clustertest.Await(t, n.Name+" reaches all owners", func() bool {
-		status, _ := clustertest.Send(http.MethodGet, n.Listen, "/kv/b/none?r=all", "")
+		status, _ := clustertest.Send(http.MethodGet, n.Listen, "/v1/kv/b/none?r=all", "")
 		return status == http.StatusNotFound
 	})
 }

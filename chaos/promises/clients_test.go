@@ -75,7 +75,7 @@ func (n *node) measureP99(during time.Duration) time.Duration {
 	defer pace.Stop()
 	for start := time.Now(); time.Since(start) < during; <-pace.C {
 		sentAt := time.Now()
-		n.mustSend(http.StatusOK, http.MethodGet, "/kv/b/small", "")
+		n.mustSend(http.StatusOK, http.MethodGet, "/v1/kv/b/small", "")
 		all = append(all, time.Since(sentAt))
 	}
 	slices.Sort(all)
@@ -88,12 +88,12 @@ func (n *node) measureP99(during time.Duration) time.Duration {
 func TestSlowClients(t *testing.T) {
 	const phase = 4 * time.Second // shorter than the node's timeout for reading request headers
 	n := startNodes(newCluster(t, 1))[0]
-	n.mustSend(http.StatusNoContent, http.MethodPut, "/kv/b/small", "milk")
-	n.mustSend(http.StatusNoContent, http.MethodPut, "/kv/b/large", strings.Repeat("x", 4<<20))
+	n.mustSend(http.StatusNoContent, http.MethodPut, "/v1/kv/b/small", "milk")
+	n.mustSend(http.StatusNoContent, http.MethodPut, "/v1/kv/b/large", strings.Repeat("x", 4<<20))
 	for _, stall := range []struct{ name, sent string }{
-		{"headers", "GET /kv/b/small HTTP/1.1\r\nHost: a\r\nX: "},
-		{"bodies", "PUT /kv/b/k HTTP/1.1\r\nHost: a\r\nContent-Length: 4000000\r\n\r\nx"},
-		{"readers", "GET /kv/b/large HTTP/1.1\r\nHost: a\r\n\r\n"},
+		{"headers", "GET /v1/kv/b/small HTTP/1.1\r\nHost: a\r\nX: "},
+		{"bodies", "PUT /v1/kv/b/k HTTP/1.1\r\nHost: a\r\nContent-Length: 4000000\r\n\r\nx"},
+		{"readers", "GET /v1/kv/b/large HTTP/1.1\r\nHost: a\r\n\r\n"},
 	} {
 		n.Restart() // so that this case cannot reuse memory that the previous one allocated
 		baseline, loaded := n.measureP99(phase), time.Duration(0)
@@ -156,7 +156,7 @@ func TestHostileKeys(t *testing.T) {
 		}
 	}
 	each(func(name, value string) error {
-		if status, text := clustertest.Send(http.MethodPut, n.Listen, "/kv/b/"+name, value); status != http.StatusNoContent {
+		if status, text := clustertest.Send(http.MethodPut, n.Listen, "/v1/kv/b/"+name, value); status != http.StatusNoContent {
 			return fmt.Errorf("PUT of %s: %d %s", name, status, text)
 		}
 		return nil
@@ -164,7 +164,7 @@ func TestHostileKeys(t *testing.T) {
 	n.Restart()
 	encoded := strings.NewReplacer("/", "%2F", ".", "%2e")
 	each(func(name, value string) error {
-		status, text := clustertest.Send(http.MethodGet, n.Listen, "/kv/b/"+encoded.Replace(name), "")
+		status, text := clustertest.Send(http.MethodGet, n.Listen, "/v1/kv/b/"+encoded.Replace(name), "")
 		if status != http.StatusOK || text != value {
 			return fmt.Errorf("GET of %s: %d %q, want %s", name, status, text, value)
 		}

@@ -101,9 +101,9 @@ func TestFlippedBits(t *testing.T) {
 			victim.rejoinEmpty(what)
 		}
 		for i, a := range victim.sendBatches(keys, "r=1", get) {
-			if a.Status < http.StatusInternalServerError && (a.Status != http.StatusOK || a.Value != versionedValue(i, newest[i])) {
+			if a.Status < http.StatusInternalServerError && (a.Status != http.StatusOK || a.joinValues() != versionedValue(i, newest[i])) {
 				t.Fatalf("broken: %s: a read of %s returned %d %.40q, want the value of round %d\n%s",
-					what, key(i), a.Status, a.Value, newest[i], victim.Log())
+					what, key(i), a.Status, a.joinValues(), newest[i], victim.Log())
 			}
 		}
 		clustertest.Await(t, "the node is repaired after "+what, func() bool { return haveSameRecords(all, keys) })
@@ -179,8 +179,8 @@ func TestScrub(t *testing.T) {
 	})
 	healed := found + clustertest.Await(t, "the corrupt blocks are repaired", func() bool { return haveSameRecords(all, *size) })
 	for i, a := range victim.sendBatches(*size, "r=1", get) {
-		if a.Value != versionedValue(i, 0) {
-			t.Fatalf("broken: after the repair, a read of %s returned %d %.40q", key(i), a.Status, a.Value)
+		if a.joinValues() != versionedValue(i, 0) {
+			t.Fatalf("broken: after the repair, a read of %s returned %d %.40q", key(i), a.Status, a.joinValues())
 		}
 	}
 	share := 100 * cost / usualCycle.Seconds()

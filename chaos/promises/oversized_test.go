@@ -43,16 +43,16 @@ func gzipBomb() string {
 }
 
 func oversizedHTTP() []oversizedRequest {
-	const put, gzipped = "PUT /kv/b/k", "Content-Encoding: gzip\r\n"
+	const put, gzipped = "PUT /v1/kv/b/k", "Content-Encoding: gzip\r\n"
 	context := func(n int) string { return "X-Starling-Context: AQ" + strings.Repeat("_", n) + "\r\n" }
 	return []oversizedRequest{
-		{"a batch of 1,001", httpRequest("POST /batch", jsonList("requests", `{"get":"b/k"}`, 1001)), "HTTP/1.1 400"},
-		{"a batch of a million", httpRequest("POST /batch", jsonList("requests", "0", 1_500_000)), "HTTP/1.1 400"},
-		{"a batch of 30 MB", httpRequest("POST /batch", jsonList("requests", `{"get":"b/k"}`, 2_000_000)), "HTTP/1.1 413"},
-		{"a batch that reads 4 GB", httpRequest("POST /batch", jsonList("requests", `{"get":"b/large"}`, 1000)), "HTTP/1.1 200"},
-		{"a million members", httpRequest("POST /set/b/s", jsonList("add", `""`, 1_000_000)), "HTTP/1.1 400"},
-		{"nested JSON", httpRequest("POST /batch", `{"requests":`+strings.Repeat("[", 3<<20)), "HTTP/1.1 400"},
-		{"a number of a million digits", httpRequest("POST /counter/b/n", `{"add": `+strings.Repeat("9", 1<<20)+"}"), "HTTP/1.1 400"},
+		{"a batch of 1,001", httpRequest("POST /v1/batch", jsonList("requests", `{"get":"b/k"}`, 1001)), "HTTP/1.1 400"},
+		{"a batch of a million", httpRequest("POST /v1/batch", jsonList("requests", "0", 1_500_000)), "HTTP/1.1 400"},
+		{"a batch of 30 MB", httpRequest("POST /v1/batch", jsonList("requests", `{"get":"b/k"}`, 2_000_000)), "HTTP/1.1 413"},
+		{"a batch that reads 4 GB", httpRequest("POST /v1/batch", jsonList("requests", `{"get":"b/large"}`, 1000)), "HTTP/1.1 200"},
+		{"a million members", httpRequest("POST /v1/set/b/s", jsonList("add", `""`, 1_000_000)), "HTTP/1.1 400"},
+		{"nested JSON", httpRequest("POST /v1/batch", `{"requests":`+strings.Repeat("[", 3<<20)), "HTTP/1.1 400"},
+		{"a number of a million digits", httpRequest("POST /v1/counter/b/n", `{"add": `+strings.Repeat("9", 1<<20)+"}"), "HTTP/1.1 400"},
 		{"a context of 90 KB", httpRequest(put, "v", context(90_000)), "HTTP/1.1 400"},
 		{"a context of 10 MB", httpRequest(put, "v", context(10<<20)), "HTTP/1.1 431"},
 		{"4,000 entity tags", httpRequest(put, "v", "If-Match: "+strings.Repeat(`"0123456789abcdef",`, 4000)+"\r\n"), "HTTP/1.1 400"},
@@ -61,7 +61,7 @@ func oversizedHTTP() []oversizedRequest {
 			"an endless chunked body", put + " HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n" +
 				strings.Repeat("10000\r\n"+strings.Repeat("v", 1<<16)+"\r\n", 1000), "HTTP/1.1 413",
 		},
-		{"a compressed batch", httpRequest("POST /batch", gzipBomb(), gzipped), "HTTP/1.1 400"},
+		{"a compressed batch", httpRequest("POST /v1/batch", gzipBomb(), gzipped), "HTTP/1.1 400"},
 		{"a compressed value, which is stored as it is", httpRequest(put, gzipBomb(), gzipped), "HTTP/1.1 204"},
 	}
 }
@@ -109,7 +109,7 @@ func redisCommand(args ...string) string {
 func TestOversized(t *testing.T) {
 	n := startNodes(newCluster(t, 1))[0]
 	large := strings.Repeat("x", 4<<20)
-	n.mustSend(http.StatusNoContent, http.MethodPut, "/kv/b/large", large)
+	n.mustSend(http.StatusNoContent, http.MethodPut, "/v1/kv/b/large", large)
 	for _, command := range [][]string{{"SET", "large", large}, {"SADD", "set", "a"}, {"HSET", "hash", "f", large[:400_000]}} {
 		if line, _ := sendAndReadLine(dial(t, "tcp", n.Redis), redisCommand(command...)); line != "+OK" && line != ":1" {
 			t.Fatalf("broken: %s: %s", command[0], line)

@@ -72,12 +72,12 @@ func TestUntrustedPeers(t *testing.T) {
 	}
 	clustertest.Await(t, "the node with another secret has tried to join", func() bool { return strings.Contains(outsider.Log(), "secret") })
 	for _, member := range all {
-		if text := member.mustSend(http.StatusOK, http.MethodGet, "/cluster", ""); strings.Contains(text, "outsider") {
+		if text := member.mustSend(http.StatusOK, http.MethodGet, "/v1/cluster", ""); strings.Contains(text, "outsider") {
 			t.Fatalf("broken: %s knows the node with another secret", member.Name)
 		}
 	}
 	n.expectStatus(http.StatusOK, 100, "r=all", get)
-	status, _ := clustertest.Send(http.MethodGet, outsider.Listen, "/kv/"+key(0), "")
+	status, _ := clustertest.Send(http.MethodGet, outsider.Listen, "/v1/kv/"+key(0), "")
 	if status != http.StatusServiceUnavailable || !haveSameRecords(all, 100) {
 		t.Fatalf("broken: the node with another secret responded to a read with %d, or the records have changed", status)
 	}

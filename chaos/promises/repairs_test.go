@@ -4,7 +4,6 @@ package promises
 
 import (
 	"net/http"
-	"slices"
 	"testing"
 	"time"
 
@@ -33,7 +32,7 @@ func TestConvergence(t *testing.T) {
 	clustertest.StartAll(all[2].Node)
 	took := clustertest.Await(t, "all replicas are equal", func() bool { return haveSameRecords(all, *size) })
 	for i, a := range all[2].sendBatches(*size, "r=1", get) {
-		if slices.Sort(a.Siblings); !slices.Equal(a.Siblings, []string{"few", "many"}) {
+		if a.joinValues() != "few,many" {
 			t.Fatalf("broken: %s has converged without both of its values: %+v", key(i), a)
 		}
 	}

@@ -89,7 +89,7 @@ func findMedian(samples []float64) float64 {
 
 // openStream watches a user's prefix until the test ends. It returns after the first cursor.
 func (m costMeter) openStream(user int) error {
-	target := fmt.Sprintf("%s/watch/notes?from=now&prefix=user%d/", m.nodes[0].URL, user)
+	target := fmt.Sprintf("%s/v1/watch/notes?from=now&prefix=user%d/", m.nodes[0].URL, user)
 	req, err := http.NewRequestWithContext(m.t.Context(), http.MethodGet, target, http.NoBody)
 	if err != nil {
 		return err
@@ -120,7 +120,7 @@ func TestIdleWatchCost(t *testing.T) {
 		m = meters[round%2]
 		samples[round%2] = append(samples[round%2], m.measure(heartbeatInterval, func() {
 			m.runConcurrently(burst, func(i int) error {
-				_, err := m.send(http.MethodPut, fmt.Sprintf("/kv/notes/other/%d?timeout=60s", written+i), "v")
+				_, err := m.send(http.MethodPut, fmt.Sprintf("/v1/kv/notes/other/%d?timeout=60s", written+i), "v")
 				return err
 			})
 			written += burst
@@ -147,7 +147,7 @@ func (m costMeter) fillKeys(pattern string, count int) {
 			requests[i] = fmt.Sprintf(`{"put": "notes/`+pattern+`", "value": "v"}`, number*batch+i)
 		}
 		if !clustertest.Poll(func() bool {
-			text, _ := m.send(http.MethodPost, "/batch?w=all&timeout=60s", `{"requests": [`+strings.Join(requests, ",")+`]}`)
+			text, _ := m.send(http.MethodPost, "/v1/batch?w=all&timeout=60s", `{"requests": [`+strings.Join(requests, ",")+`]}`)
 			return strings.Count(text, `"status":204`) == len(requests)
 		}) {
 			return fmt.Errorf("batch %d keeps failing", number)
@@ -167,7 +167,7 @@ func (m costMeter) catchUp(cursor string, want int) string {
 				Synced bool   `json:"synced"`
 			} `json:"events"`
 		}
-		text, err := m.send(http.MethodGet, "/watch/notes?prefix=ann/&wait=5m&synced=true&since="+cursor, "")
+		text, err := m.send(http.MethodGet, "/v1/watch/notes?prefix=ann/&wait=5m&synced=true&since="+cursor, "")
 		m.check(err)
 		m.check(json.Unmarshal([]byte(text), &page))
 		for _, e := range page.Events {

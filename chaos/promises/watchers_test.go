@@ -174,7 +174,7 @@ func (v *watcher) run(ctx context.Context, all []*node) {
 }
 
 func (v *watcher) watch(ctx context.Context, address string) {
-	req, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/watch/watched", nil)
+	req, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/v1/watch/watched", nil)
 	if cursor := v.cursor.Load(); cursor != nil {
 		req.Header.Set("Last-Event-ID", *cursor)
 	}

@@ -206,7 +206,7 @@ func (c *Client) roundTrip(ctx context.Context, words ...string) (status int, et
 	ctx, cancel := context.WithTimeout(ctx, replyTimeout)
 	defer cancel()
 	words = slices.Concat(words, []string{"", ""})
-	req, err := http.NewRequestWithContext(ctx, words[0], c.URL+words[1], strings.NewReader(strings.TrimPrefix(words[2], "-")))
+	req, err := http.NewRequestWithContext(ctx, words[0], c.URL+"/v1"+words[1], strings.NewReader(strings.TrimPrefix(words[2], "-")))
 	if err != nil {
 		return 0, "", nil, err
 	}

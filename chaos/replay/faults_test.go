@@ -158,7 +158,7 @@ func (r *run) getJSON(target string, into any) {
 // listReplicas returns all nodes in the order of the first key's preference list, which starts with its home.
 func (r *run) listReplicas(keys Keys) []*clustertest.Node {
 	var e schema.Explanation
-	r.getJSON("/explain/"+keys.Bucket+"/"+url.PathEscape(keys.Names[0]), &e)
+	r.getJSON("/v1/explain/"+keys.Bucket+"/"+url.PathEscape(keys.Names[0]), &e)
 	rank := func(n *clustertest.Node) int {
 		if i := slices.IndexFunc(e.Preference, func(s schema.ReplicaState) bool { return s.Node == n.Name }); i >= 0 {
 			return i
@@ -311,7 +311,7 @@ func (r *run) readN(database int) (n int, migrating bool) {
 		N     int   `json:"n"`
 		InUse []int `json:"n_in_use"`
 	}
-	r.getJSON("/buckets/"+newKeys(database, OneGroup).Bucket, &bucket)
+	r.getJSON("/v1/buckets/"+newKeys(database, OneGroup).Bucket, &bucket)
 	return bucket.N, len(bucket.InUse) > 1
 }
 

@@ -61,14 +61,14 @@ var routes = []route{
 
 	{"set", "GET /set/$path", `return sorted(r('SMEMBERS'))`},
 	{"set", "GET /set/$path?count=true", `return r('SCARD')`},
-	{"set", "GET /set/$path?item=$member", `return r('SISMEMBER', $member) == 1 and $member or 404`},
+	{"set", "GET /set/$path?item=$member", `return r('SISMEMBER', $member) == 1 and $member or {}`},
 	{"set", `POST /set/$path {"add":["$second"],"remove":["$member"]}`, `return {r('SADD', $second), r('SREM', $member)}`},
 	{"set", `POST /set/$path {"remove":["$member","$second"]}`, `return {0, r('SREM', $member, $second)}`},
 	{"set", "DELETE /set/$path", `return clear('SCARD')`},
 
 	{"hash", "GET /hash/$path", `return with('HGET', sorted(r('HKEYS')))`},
 	{"hash", "GET /hash/$path?count=true", `return r('HLEN')`},
-	{"hash", "GET /hash/$path?field=$member", `return r('HGET', $member) or 404`},
+	{"hash", "GET /hash/$path?field=$member", `return r('HEXISTS', $member) == 1 and with('HGET', {$member}) or {}`},
 	{
 		"hash", `POST /hash/$path {"set":{"$second":"$unique"},"remove":["$member"]}`,
 		`return {r('HSET', $second, $unique), r('HDEL', $member)}`,
@@ -84,7 +84,7 @@ var routes = []route{
 	{"zset", "GET /zset/$path?by=score&from=$count", `return r('ZRANGEBYSCORE', $count, 'inf', 'WITHSCORES')`},
 	{"zset", "GET /zset/$path?by=score&order=desc", `return r('ZREVRANGE', 0, -1, 'WITHSCORES')`},
 	{"zset", "GET /zset/$path?count=true", `return r('ZCARD')`},
-	{"zset", "GET /zset/$path?item=$member", `return r('ZSCORE', $member) or 404`},
+	{"zset", "GET /zset/$path?item=$member", `return r('ZSCORE', $member) and with('ZSCORE', {$member}) or {}`},
 	{
 		"zset", `POST /zset/$path {"set":{"$second":$count},"remove":["$member"]}`,
 		`return {r('ZADD', $count, $second), r('ZREM', $member)}`,
@@ -230,6 +230,9 @@ func flattenJSON(v any) (texts []string) {
 			texts = append(texts, flattenJSON(e)...)
 		}
 	case map[string]any:
+		if data, ok := v["data"]; ok { // a value in a batch
+			return flattenJSON(data)
+		}
 		if score, ok := v["score"]; ok {
 			return flattenJSON([]any{v["item"], score})
 		}

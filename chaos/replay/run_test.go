@@ -135,8 +135,8 @@ func startRun(t *testing.T) *run {
 	})
 	for _, n := range r.nodes {
 		clustertest.Await(t, "all nodes know the buckets", func() bool {
-			first, _ := clustertest.Send(http.MethodGet, n.Listen, "/buckets/"+siblingsBucket, "")
-			second, _ := clustertest.Send(http.MethodGet, n.Listen, "/buckets/"+slotBucket, "")
+			first, _ := clustertest.Send(http.MethodGet, n.Listen, "/v1/buckets/"+siblingsBucket, "")
+			second, _ := clustertest.Send(http.MethodGet, n.Listen, "/v1/buckets/"+slotBucket, "")
 			return first == http.StatusOK && second == http.StatusOK
 		})
 	}

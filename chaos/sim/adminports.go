@@ -51,7 +51,7 @@ var errAdminDown = errors.New("connection refused")
 // FetchState implements [cluster.Network].
 func (n *adminNetwork) FetchState(ctx context.Context, _ schema.Cluster) (state schema.Cluster, err error) {
 	for _, m := range n.w.machines {
-		if err = n.Call(ctx, 0, http.MethodGet, "http://"+m.name+"/cluster", &state); err == nil {
+		if err = n.Call(ctx, 0, http.MethodGet, "http://"+m.name+"/v1/cluster", &state); err == nil {
 			break
 		}
 	}
@@ -65,7 +65,7 @@ func (n *adminNetwork) FindMembers(ctx context.Context, state schema.Cluster) []
 	for i, node := range state.Nodes {
 		requests.Go(func() {
 			var own schema.Cluster
-			o := cluster.Member{Name: node.Name, URL: "http://" + node.Name}
+			o := cluster.Member{Name: node.Name, URL: "http://" + node.Name + "/v1"}
 			o.Err = n.Call(ctx, 0, http.MethodGet, o.URL+"/cluster", &own)
 			if at := slices.IndexFunc(own.Nodes, func(self schema.Node) bool { return self.Name == o.Name }); at >= 0 {
 				o.Self = own.Nodes[at]
@@ -121,8 +121,8 @@ func noResponse(err error) adminResponse {
 	return adminResponse{err: &cluster.NoResponseError{Err: err}}
 }
 
-// snapshotID matches the IDs of snapshots in a URL. They are random, and must not reach the trace.
-var snapshotID = regexp.MustCompile(`%40[0-9a-f]+`)
+// untracedParts matches the parts of a URL that the trace omits: the API's prefix, and the IDs of snapshots, which are random.
+var untracedParts = regexp.MustCompile(`/v1\b|%40[0-9a-f]+`)
 
 func (n *adminNetwork) send(ctx context.Context, method, target string, content []byte) adminResponse {
 	request, err := http.NewRequestWithContext(ctx, method, target, bytes.NewReader(content))
@@ -132,7 +132,7 @@ func (n *adminNetwork) send(ctx context.Context, method, target string, content 
 	if err := cmp.Or(ctx.Err(), n.w.lifetime.Err()); err != nil { // the goroutines of a command that is ending race with each other
 		return noResponse(err)
 	}
-	name, result := fmt.Sprint(n.name, " ", method, " ", snapshotID.ReplaceAllString(target, "")), make(chan adminResponse, 1)
+	name, result := fmt.Sprint(n.name, " ", method, " ", untracedParts.ReplaceAllString(target, "")), make(chan adminResponse, 1)
 	n.w.sched.Post(name, func(id uint64) { //nolint:contextcheck // a request outlives the call that sent it
 		latency := 100*time.Microsecond + time.Duration(random.Mix(n.w.plan.Seed, id)%uint64(2*time.Millisecond))
 		n.w.sched.Schedule(n.w.sched.Now()+latency, name, func() { n.deliver(name, request, latency, result) })

@@ -49,16 +49,16 @@ type passCounts struct {
 
 func (c *passCounts) noteResponse(m *machine, path string, body []byte) {
 	switch path {
-	case "/backup/look":
+	case "/v1/backup/look":
 		c.readAt = m.w.sched.Now()
 		return
-	case "/backup/changes":
+	case "/v1/backup/changes":
 		page, _ := backup.DecodeChangePage(body) // the follower reports a malformed response
 		c.pages, body = c.pages+1, page.Records
 		for _, whole := range page.Whole {
 			c.wholeLeaves += len(whole.Leaves)
 		}
-	case "/backup/records":
+	case "/v1/backup/records":
 	default:
 		return
 	}

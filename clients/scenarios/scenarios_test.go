@@ -39,7 +39,7 @@ func TestClients(t *testing.T) {
 	}
 	cluster := clustertest.New(t, 3, 3)
 	nodes := cluster.StartFounders("--partitions=16", "--durability=async")
-	isPrevious := strings.Contains(mustSend(t, http.MethodGet, nodes[0].Listen, "/cluster", ""), `"oldest_release":"0.8"`)
+	isPrevious := strings.Contains(mustSend(t, http.MethodGet, nodes[0].Listen, "/v1/cluster", ""), `"oldest_release":"0.8"`)
 	t.Run("cart/python", func(t *testing.T) { checkCart(t, nodes[0].Listen, "python", python, "cart.py") })
 	t.Run("cart/typescript", func(t *testing.T) { checkCart(t, nodes[0].Listen, "typescript", "node", "cart.mjs") })
 	mustSend(t, http.MethodPut, nodes[0].Listen, "/v1/buckets/group~one", `{"home": true}`)

@@ -249,7 +249,7 @@ func TestAccessErrors(t *testing.T) {
 	n.do("DELETE", "/tokens/"+text, "")
 	n.do("DELETE", "/tokens/"+text, "", adminHeader) // simulate a user who passes the token's secret instead of its name
 	n.do("DELETE", "/buckets/b?keep_keys=true", "", adminHeader)
-	if last := lines.All()[lines.Len()-1].ContextMap(); last["what"] != "DELETE /buckets/b?keep_keys=true" || last["by"] != "secret" {
+	if last := lines.All()[lines.Len()-1].ContextMap(); last["what"] != "DELETE /v1/buckets/b?keep_keys=true" || last["by"] != "secret" {
 		t.Errorf("wrong audit line for an admin's change: %v", last)
 	}
 	for _, l := range lines.All() {
@@ -376,14 +376,14 @@ func TestHTTPSRequired(t *testing.T) {
 	}
 	for path, needsHTTPS := range map[string]bool{
 		"/node/n2/repairs": false, "/node/n2/tokens": true, "/node/n2/access?x": true, "/node/n2/tokens/st_1": true,
-		"/v1/node/n2/tokens": true, "/node/n2/v1/tokens": true, "/v1/node/n2/v1/tokens": true,
+		"/node/n2/v1/tokens": true,
 	} {
 		if a := ask(false, path, adminHeader); strings.Contains(a.body, "https_required") != needsHTTPS {
 			t.Errorf("%s: got %d %s, want HTTPS to be required: %t", path, a.status, a.body, needsHTTPS)
 		}
 	}
 	table.requireTokens()
-	if a := ask(false, "/kv/b/k?n=2", adminHeader); a.status != 403 || !strings.Contains(a.body, "https://starling/kv/b/k?n=2") {
+	if a := ask(false, "/kv/b/k?n=2", adminHeader); a.status != 403 || !strings.Contains(a.body, "https://starling/v1/kv/b/k?n=2") {
 		t.Errorf("closed: %d %s", a.status, a.body)
 	}
 	if a := ask(true, "/kv/b/k", adminHeader); a.status != 200 {

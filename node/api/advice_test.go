@@ -39,7 +39,7 @@ func TestNoRouteNamesTheRightPlace(t *testing.T) {
 		{n.data, "/carts/ann", "/v1/kv/{bucket}/{key}"},
 		{n.admin, "/carts/ann", "/v1/kv/{bucket}/{key}"},
 	} {
-		a := do(t, c.addr, "GET", c.path, "")
+		a := doVerbatim(t, c.addr, "GET", c.path, "")
 		if a.status != 404 || !strings.Contains(a.body, `"no_route"`) || !strings.Contains(a.body, c.want) {
 			t.Errorf("%s: got %d %s, want a mention of %s", c.path, a.status, a.body, c.want)
 		}

@@ -311,18 +311,30 @@ func (n *testServer) do(method, target, body string, header ...string) response 
 	return do(n.t, n.data, method, target, body, header...)
 }
 
+// do sends one request for a target that follows the prefix /v1.
 func do(t *testing.T, addr, method, target, body string, header ...string) response {
+	t.Helper()
+	return doVerbatim(t, addr, method, "/v1"+target, body, header...)
+}
+
+// doVerbatim is like do, but adds no prefix.
+func doVerbatim(t *testing.T, addr, method, target, body string, header ...string) response {
 	t.Helper()
 	w := dial(t, addr)
 	defer w.Close()
 	if (method == "PUT" || body != "") && !strings.Contains(strings.Join(header, "\n"), "Content-Length") {
 		header = append(header, fmt.Sprintf("Content-Length: %d", len(body)))
 	}
-	w.send(formatRequest(method, target, header...) + body)
+	w.send(formatVerbatim(method, target, header...) + body)
 	return w.readResponse(method)
 }
 
+// formatRequest returns the head of a request for a target that follows the prefix /v1.
 func formatRequest(method, target string, header ...string) string {
+	return formatVerbatim(method, "/v1"+target, header...)
+}
+
+func formatVerbatim(method, target string, header ...string) string {
 	return method + " " + target + " HTTP/1.1\r\n" + strings.Join(append([]string{"Host: starling"}, header...), "\r\n") + "\r\n\r\n"
 }
 

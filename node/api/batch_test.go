@@ -44,11 +44,10 @@ func TestBatch(t *testing.T) {
 	]}`)
 	var out struct {
 		Answers []struct {
-			Status   int               `json:"status"`
-			Value    json.RawMessage   `json:"value"`
-			Siblings []json.RawMessage `json:"siblings"`
-			Context  string            `json:"context"`
-			Error    *kv.Error         `json:"error"`
+			Status  int                              `json:"status"`
+			Values  []struct{ Data json.RawMessage } `json:"values"`
+			Context string                           `json:"context"`
+			Error   *kv.Error                        `json:"error"`
 		} `json:"answers"`
 	}
 	if err := json.Unmarshal([]byte(a.body), &out); err != nil || a.status != 200 {
@@ -61,10 +60,10 @@ func TestBatch(t *testing.T) {
 	if want := []int{204, 204, 200, 404, 300, 503, 428, 204, 400, 400, 400, 400, 400, 400, 400, 400, 400}; !slices.Equal(statuses, want) {
 		t.Errorf("statuses %v, want %v\n%s", statuses, want, a.body)
 	}
-	if got := out.Answers[2]; string(got.Value) != `"milk"` || got.Context == "" {
+	if got := out.Answers[2]; fmt.Sprintf("%s", got.Values) != `[{"milk"}]` || got.Context == "" {
 		t.Errorf("%+v", got)
 	}
-	if got := fmt.Sprintf("%s", out.Answers[4].Siblings); got != `["milk" {"base64":"dGVh/w=="}]` {
+	if got := fmt.Sprintf("%s", out.Answers[4].Values); got != `[{"milk"} {{"base64":"dGVh/w=="}}]` {
 		t.Error(got)
 	}
 	if e := out.Answers[3]; e.Context == "" || e.Error.Code != kv.CodeNotFound || e.Error.Outcome != "" {
@@ -148,7 +147,7 @@ func TestBatchReadsAreBounded(t *testing.T) {
 			Answers []struct {
 				batchEntry
 
-				Value *string `json:"value"`
+				Values []struct{ Data string } `json:"values"`
 			} `json:"answers"`
 		}
 		if err := json.Unmarshal([]byte(a.body), &out); err != nil || len(out.Answers) != 41 || len(a.body) > budget+size {
@@ -156,7 +155,7 @@ func TestBatchReadsAreBounded(t *testing.T) {
 		}
 		served := 0
 		for _, read := range out.Answers[:40] {
-			if read.Status == 200 && *read.Value == data {
+			if read.Status == 200 && read.Values[0].Data == data {
 				served++
 			} else if read.Status != 503 || !strings.Contains(read.Error.Message, "another batch") {
 				t.Errorf("%s: a read got %d %v", name, read.Status, read.Error)

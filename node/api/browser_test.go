@@ -22,10 +22,10 @@ const (
 // browser that uses a host name that an attacker could have pointed there (DNS rebinding).
 func TestForeignPages(t *testing.T) {
 	const (
-		read   = "GET /kv/b/k"
-		write  = "PUT /kv/b/k"
-		remove = "DELETE /kv/b/k?overwrite=true"
-		repair = "POST /repair"
+		read   = "GET /v1/kv/b/k"
+		write  = "PUT /v1/kv/b/k"
+		remove = "DELETE /v1/kv/b/k?overwrite=true"
+		repair = "POST /v1/repair"
 	)
 	n := startServer(t, new(fakeKV), func(o *Options) { o.Web.AllowedHosts = []string{"Shop.example"} })
 	elsewhere := n.listenAs(&net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 8701})
@@ -41,8 +41,8 @@ func TestForeignPages(t *testing.T) {
 		{"page of a file repairs", repair, "127.0.0.1:8801", "Origin: null", "another origin"},
 		{"older browser, another site", repair, "127.0.0.1:8801", "Origin: http://evil.test", "another origin"},
 		{"older browser, this site", repair, "127.0.0.1:8801", "Origin: http://127.0.0.1:8801", ""},
-		{"page of another site restores", "POST /quarantine/restore/b/k?hash=0123456789abcdef", "127.0.0.1:8801", crossSite, "another origin"},
-		{"page of another site discards", "POST /quarantine/discard/b/k?hash=0123456789abcdef", "127.0.0.1:8801", crossSite, "another origin"},
+		{"page of another site restores", "POST /v1/quarantine/restore/b/k?hash=0123456789abcdef", "127.0.0.1:8801", crossSite, "another origin"},
+		{"page of another site discards", "POST /v1/quarantine/discard/b/k?hash=0123456789abcdef", "127.0.0.1:8801", crossSite, "another origin"},
 		{"page of another site writes", write, "127.0.0.1:8701", crossSite, "another origin"},
 		{"page of another site deletes", remove, "127.0.0.1:8701", crossSite, "another origin"},
 		{"page of this site", write, "127.0.0.1:8701", "Origin: http://127.0.0.1:8701\n" + sameOrigin, ""},
@@ -170,15 +170,15 @@ func TestCORS(t *testing.T) {
 			if c.shared {
 				preflight, write = 204, 204
 			}
-			a := ask("OPTIONS /kv/b/k", preflight, "Access-Control-Request-Method: PUT", "Access-Control-Request-Headers: x-starling-context")
+			a := ask("OPTIONS /v1/kv/b/k", preflight, "Access-Control-Request-Method: PUT", "Access-Control-Request-Headers: x-starling-context")
 			if c.shared && (a.Header.Get("Access-Control-Allow-Methods") != "GET, HEAD, PUT, DELETE" ||
 				a.Header.Get("Access-Control-Allow-Headers") != "x-starling-context" || a.Header.Get("Access-Control-Max-Age") == "") {
 				t.Errorf("%v", a.Header)
 			}
-			ask("PUT /kv/b/k", write)
-			ask("GET /kv/b/k", 200)
-			ask("GET /kv/b/k?x=1", 400)
-			ask("OPTIONS /kv/b/k", 405)
+			ask("PUT /v1/kv/b/k", write)
+			ask("GET /v1/kv/b/k", 200)
+			ask("GET /v1/kv/b/k?x=1", 400)
+			ask("OPTIONS /v1/kv/b/k", 405)
 		})
 	}
 }

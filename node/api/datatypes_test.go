@@ -178,7 +178,7 @@ func TestItemsOverHTTP(t *testing.T) {
 		{"GET", "/set/cart/ann?count=true", "", 200, `{"count":4}`},
 		{"GET", "/set/cart/ann?item=milk", "", 200, `{"items":["milk"]}`},
 		{"GET", "/set/cart/ann?item=milk&item=oil&item=%ff", "", 200, `{"items":["milk",{"base64":"/w=="}]}`},
-		{"GET", "/set/cart/ann?item=oil", "", 404, `no item \"oil\"`},
+		{"GET", "/set/cart/ann?item=oil", "", 200, `{"items":[]}`},
 		{"DELETE", "/set/cart/ann", "", 200, `{"removed":4}`},
 		{"GET", "/set/cart/ann", "", 200, `{"items":[]}`},
 
@@ -187,8 +187,8 @@ func TestItemsOverHTTP(t *testing.T) {
 			"POST", "/hash/user/7", `{"add": {"logins": 1, "age": 1}, "remove": ["x"]}`, 200,
 			`{"added":1,"removed":0,"values":{"age":42,"logins":1}}`,
 		},
-		{"GET", "/hash/user/7?field=name", "", 200, `Ann`},
-		{"GET", "/hash/user/7?field=mail", "", 404, `no item \"mail\"`},
+		{"GET", "/hash/user/7?field=name", "", 200, `{"items":{"name":"Ann"}}`},
+		{"GET", "/hash/user/7?field=mail", "", 200, `{"items":{}}`},
 		{"GET", "/hash/user/7?field=name&field=mail", "", 200, `{"items":{"name":"Ann"}}`},
 		{"GET", "/hash/user/7", "", 200, `{"items":{"age":"42","base64:/w==":{"base64":"/g=="},"logins":"1","name":"Ann"}}`},
 		{"GET", "/hash/user/7?limit=1", "", 200, `{"items":{"age":"42"},"next":"age"}`},
@@ -197,7 +197,7 @@ func TestItemsOverHTTP(t *testing.T) {
 
 		{"POST", "/zset/game/top", `{"set": {"ann": 12.5}, "add": {"bob": 1}}`, 200, `{"added":2,"removed":0,"values":{"bob":1}}`},
 		{"GET", "/zset/game/top", "", 200, `{"items":[{"item":"ann","score":12.5},{"item":"bob","score":1}]}`},
-		{"GET", "/zset/game/top?item=ann", "", 200, `12.5`},
+		{"GET", "/zset/game/top?item=ann", "", 200, `{"items":[{"item":"ann","score":12.5}]}`},
 		{"GET", "/zset/game/top?item=ann&item=bob", "", 200, `{"items":[{"item":"ann","score":12.5},{"item":"bob","score":1}]}`},
 		{
 			"GET", "/zset/game/top?by=score&from=10&limit=2", "", 200,

@@ -14,8 +14,6 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-var apiVersions = []string{"", "/v1"}
-
 // deriveHeader returns the Authorization header of a token for a prefix of the bucket b, given its parent's header.
 func deriveHeader(t *testing.T, n *testServer, parent, role, prefix string) string {
 	t.Helper()
@@ -55,16 +53,16 @@ func TestDerivedPrefixWithoutSeparator(t *testing.T) {
 	table.requireTokens()
 	for _, user := range []string{"ann", "user:4", "zoë"} {
 		header, name := deriveHeader(t, n, adminHeader, "write", user), url.PathEscape(user)
-		if a := n.do("PUT", "/v1/kv/b/"+name, "v", header); a.status != 204 {
+		if a := n.do("PUT", "/kv/b/"+name, "v", header); a.status != 204 {
 			t.Errorf("the user's own key %s: got %d %s", user, a.status, a.body)
 		}
 		for _, target := range []string{"/kv/b/" + name + "2", "/kv/b?prefix=" + name, "/watch/b?wait=1m&prefix=" + name} {
-			if a := n.do("GET", "/v1"+target, "", header); a.status != 403 || !strings.Contains(a.body, "ends in a separator") {
+			if a := n.do("GET", target, "", header); a.status != 403 || !strings.Contains(a.body, "ends in a separator") {
 				t.Errorf("%s: got %d %s, want 403 with the remedy", target, a.status, a.body)
 			}
 		}
 		batch := fmt.Sprintf(`{"requests": [{"get": "b/%s2"}]}`, name)
-		if a := n.do("POST", "/v1/batch", batch, header); !strings.Contains(a.body, `"status":403`) {
+		if a := n.do("POST", "/batch", batch, header); !strings.Contains(a.body, `"status":403`) {
 			t.Errorf("%s: got %s, want 403", batch, a.body)
 		}
 	}
@@ -77,14 +75,12 @@ func checkDerivedAccess(t *testing.T, n *testServer, r *httpd.Route, method, hea
 		target += "&prefix=k/"
 	}
 	for _, p := range []httpd.Port{httpd.DataPort, httpd.AdminPort} {
-		for _, version := range apiVersions {
-			if isConsole := r.Path == "/" || r.Path == "/console/"; r.Ports&p == 0 || (isConsole && version != "") {
-				continue
-			}
-			a := do(t, n.addr(p), method, version+target, validBody(r.Path, method), header)
-			if (may && a.status/100 != 2) || (!may && a.status != 403) {
-				t.Errorf("%s %s on port %d: got %d %s, want it allowed: %t", method, version+target, p, a.status, a.body, may)
-			}
+		if r.Ports&p == 0 {
+			continue
+		}
+		a := do(t, n.addr(p), method, target, validBody(r.Path, method), header)
+		if (may && a.status/100 != 2) || (!may && a.status != 403) {
+			t.Errorf("%s %s on port %d: got %d %s, want it allowed: %t", method, target, p, a.status, a.body, may)
 		}
 	}
 }
@@ -131,7 +127,7 @@ func (w revokingWatcher) Watch(ctx context.Context, q watch.Query, from watch.Cu
 
 func TestWatchEndsWhenTheParentIsRevoked(t *testing.T) {
 	table := new(fakeAccess)
-	n := startServer(t, new(fakeKV), withAccess(table), func(o *Options) { o.Watch = revokingWatcher{someEvents, table} })
+	n := startServer(t, new(fakeKV), withAccess(table), func(o *Options) { o.Watch = revokingWatcher{fixedEvents{{Key: "a/k"}}, table} })
 	table.requireTokens()
 	header := deriveHeader(t, n, "Authorization: Bearer "+tokenText(0), "read", "a/")
 	if a := n.do("GET", "/watch/b?prefix=a/&wait=1m", "", header); a.status != 401 {

@@ -120,7 +120,7 @@ func TestGetResponses(t *testing.T) {
 			schema.HeaderContext: sealed,
 		}},
 		{"strong comparison", "GET", milk, []string{"If-Match: W/" + tag}, 412, "precondition", nil},
-		{"If-Match *, deleted", "GET", deleted, []string{"If-Match: *"}, 412, "precondition", map[string]string{schema.HeaderContext: sealed}},
+		{"If-Match *, deleted", "GET", deleted, []string{"If-Match: *"}, 404, "deleted", map[string]string{schema.HeaderContext: sealed}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := startServer(t, fixedReadKV(c.got))

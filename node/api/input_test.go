@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// TestNoRouteDropsInput adds one header, parameter or JSON field at a time to a valid request on each route under /v1. The server
+// TestNoRouteDropsInput adds one header, parameter or JSON field at a time to a valid request on each route. The server
 // must refuse it, or pass it on to the store.
 func TestNoRouteDropsInput(t *testing.T) {
 	store := new(fakeKV)
@@ -20,7 +20,7 @@ func TestNoRouteDropsInput(t *testing.T) {
 	var token string // for the route that is being checked
 	// observe returns the response's status, and describes what the store has received and which write ID was confirmed.
 	observe := func(method, target, body string, headers ...string) (status int, effect string) {
-		a := do(t, n.admin, method, "/v1"+target, body, append(headers, token)...)
+		a := do(t, n.admin, method, target, body, append(headers, token)...)
 		store.mu.Lock()
 		defer store.mu.Unlock()
 		seen := fmt.Appendf(nil, "%+v %s", store.puts, a.Header.Get("X-Starling-Write-Id"))
@@ -63,49 +63,32 @@ func TestNoRouteDropsInput(t *testing.T) {
 	}
 }
 
-func TestUnprefixedRoutesRefuseOnlyHarmfulInput(t *testing.T) {
+func TestUnusedInputIsRefused(t *testing.T) {
 	n := startServer(t, new(fakeKV))
 	const put = `{"requests": [{"put": "b/k", "value": "x"}]}`
-	for _, c := range []struct {
-		method, target, body, header string
-		isHarmful                    bool
-	}{
-		{"POST", "/batch", put, "X-Starling-Write-Id: " + testID, false},
-		{"POST", "/batch", put, "Content-Encoding: utf-8", false},
-		{"POST", "/batch", put, "If-None-Match: *", true},
-		{"POST", "/batch", put, "X-Starling-Meta-A: b", true},
-		{"POST", "/batch", `{"requests": [{"get": "b/k", "overwrite": true}]}`, "", false},
-		{"POST", "/batch", `{"requests": [{"put": "b/k", "value": "x", "value": "y"}]}`, "", false},
-		{"POST", "/batch", `{"requests": [{"put": "b/k", "put": "b/l", "value": "x"}]}`, "", true},
-		{"POST", "/import/b", validBody("/import/", "POST"), "X-Starling-Write-Id: " + testID, false},
-		{"POST", "/hash/b/k", `{"set": {"add": "x", "add": "y"}}`, "", false},
-		{"POST", "/hash/b/k", `{"add": {"a": 1, "a": 1}}`, "", true},
-		{"POST", "/set/b/k", `{"add": ["a"], "add": ["b"]}`, "", true},
-		{"DELETE", "/kv/b/k?overwrite=true", "", "X-Starling-Meta-A: b", false},
-		{"GET", "/kv/b", "", "If-Match: *", false},
-		{"GET", "/kv/b", "", "X-Starling-Meta-A: b", false},
-		{"GET", "/kv/b", "", "X-Starling-Session: new", true},
-		{"PUT", "/buckets/b", `{"n": 2, "n": 3}`, "", false},
-		{"PUT", "/buckets/b", `{"n": 3}`, "If-None-Match: *", true},
-		{"GET", "/repairs?_=1", "", "X-Starling-Trace: 1", false},
+	for _, c := range []struct{ method, target, body, header string }{
+		{"POST", "/batch", put, "X-Starling-Write-Id: " + testID},
+		{"POST", "/batch", put, "Content-Encoding: utf-8"},
+		{"POST", "/batch", put, "If-None-Match: *"},
+		{"POST", "/batch", put, "X-Starling-Meta-A: b"},
+		{"POST", "/batch", `{"requests": [{"get": "b/k", "overwrite": true}]}`, ""},
+		{"POST", "/batch", `{"requests": [{"put": "b/k", "value": "x", "value": "y"}]}`, ""},
+		{"POST", "/batch", `{"requests": [{"put": "b/k", "put": "b/l", "value": "x"}]}`, ""},
+		{"POST", "/import/b", validBody("/import/", "POST"), "X-Starling-Write-Id: " + testID},
+		{"POST", "/hash/b/k", `{"set": {"add": "x", "add": "y"}}`, ""},
+		{"POST", "/hash/b/k", `{"add": {"a": 1, "a": 1}}`, ""},
+		{"POST", "/set/b/k", `{"add": ["a"], "add": ["b"]}`, ""},
+		{"DELETE", "/kv/b/k?overwrite=true", "", "X-Starling-Meta-A: b"},
+		{"GET", "/kv/b", "", "If-Match: *"},
+		{"GET", "/kv/b", "", "X-Starling-Meta-A: b"},
+		{"GET", "/kv/b", "", "X-Starling-Session: new"},
+		{"PUT", "/buckets/b", `{"n": 2, "n": 3}`, ""},
+		{"PUT", "/buckets/b", `{"n": 3}`, "If-None-Match: *"},
+		{"GET", "/repairs?_=1", "", "X-Starling-Trace: 1"},
 	} {
-		for prefix, want := range map[string]bool{"": c.isHarmful, "/v1": true} {
-			a := do(t, n.admin, c.method, prefix+c.target, c.body, cmp.Or(c.header, "Accept: */*"))
-			if strings.Contains(a.body, `"bad_request"`) != want {
-				t.Errorf("prefix %q, %+v: %d %s", prefix, c, a.status, a.body)
-			}
+		if a := do(t, n.admin, c.method, c.target, c.body, cmp.Or(c.header, "Accept: */*")); !strings.Contains(a.body, `"bad_request"`) {
+			t.Errorf("%+v: %d %s", c, a.status, a.body)
 		}
-	}
-}
-
-func TestBatchSharesNoWriteID(t *testing.T) {
-	store := new(fakeKV)
-	startServer(t, store).do("POST", "/batch", `{"requests": [{"put": "b/k", "value": "x"}]}`,
-		"X-Starling-Write-Id: "+testID, "X-Starling-Attempt: 1")
-	store.mu.Lock()
-	defer store.mu.Unlock()
-	if len(store.puts) != 1 || !store.puts[0].WriteID.IsZero() || store.puts[0].FirstAttempt {
-		t.Errorf("got %+v, want one write without an ID", store.puts)
 	}
 }
 

@@ -28,7 +28,7 @@ var shortTimeouts = withLimits(httpd.Limits{IdleTimeout: shortTimeout, HeadTimeo
 
 func TestSlowHead(t *testing.T) {
 	n := startServer(t, new(fakeKV), shortTimeouts)
-	for _, sent := range []string{"G", "GET /kv/b/k HTTP/1.1\r\nHo", "GET / HTTP/1.1\r\nX: " + strings.Repeat("x", 3*headBuffer)} {
+	for _, sent := range []string{"G", "GET /v1/kv/b/k HTTP/1.1\r\nHo", "GET / HTTP/1.1\r\nX: " + strings.Repeat("x", 3*headBuffer)} {
 		w := n.dial()
 		w.send(sent)
 		if a := w.readResponse("GET"); a.status != 408 || a.decodeError(t).Code != "too_slow" {
@@ -128,7 +128,7 @@ func TestManySlowClients(t *testing.T) {
 		there      func(n *testServer) bool
 	}{
 		{"nothing", "", 24 << 10, nil},
-		{"heads", "GET /kv/b/k HTTP/1.1\r\nX: ", 24 << 10, nil},
+		{"heads", "GET /v1/kv/b/k HTTP/1.1\r\nX: ", 24 << 10, nil},
 		{"bodies", formatRequest("PUT", "/kv/b/k", "Content-Length: 4000000") + "x", 36 << 10, nil},
 		{"chunks", formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "400000\r\nx", 36 << 10, nil},
 	} {

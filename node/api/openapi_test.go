@@ -127,7 +127,7 @@ func checkDescribedParameters(t *testing.T, n *testServer, method, template stri
 	case !slices.Contains(described, "sloppy") && slices.Contains([]string{"/counter/", "/set/", "/hash/", "/zset/", "/expire/"}, prefix):
 		described = append(described, "sloppy")
 	}
-	target := "/v1" + pathParameter.ReplaceAllString(template, "b") + "?unknown=1"
+	target := pathParameter.ReplaceAllString(template, "b") + "?unknown=1"
 	message := do(t, n.admin, method, target, "", chooseTokenHeader(prefix)).decodeError(t).Message
 	_, list, _ := strings.Cut(message, "this route accepts ")
 	accepted := strings.Split(list, ", ")

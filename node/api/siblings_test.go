@@ -123,7 +123,7 @@ func TestJSONIsRead(t *testing.T) {
 	}
 }
 
-// The JSON and multipart forms of siblings have different ETags for If-None-Match. If-Match accepts either.
+// The JSON and multipart forms of siblings have different ETags. The If-Match of a write accepts either.
 func TestSiblingETagsDependOnFormat(t *testing.T) {
 	store := fixedReadKV(readResult(newValue(1, "milk"), newValue(2, "eggs")))
 	n := startServer(t, store)
@@ -131,16 +131,13 @@ func TestSiblingETagsDependOnFormat(t *testing.T) {
 	for _, accept := range []string{"application/json", "multipart/mixed"} {
 		tags[accept] = n.do("GET", "/kv/b/k", "", "Accept: "+accept).Header.Get("ETag")
 	}
+	if tags["application/json"] == tags["multipart/mixed"] {
+		t.Errorf("both forms have the same ETag: %v", tags)
+	}
 	for accept, tag := range tags {
-		for known, other := range tags {
-			a := n.do("GET", "/kv/b/k", "", "Accept: text/html", "Accept: "+accept, "If-None-Match: "+other)
-			want := map[bool]int{true: 304, false: 300}[accept == known]
-			if a.status != want || a.Header.Get("Vary") != "Accept" || a.Header.Get("ETag") != tag {
-				t.Errorf("%s, If-None-Match of %s: %d %v", accept, known, a.status, a.Header)
-			}
-			if a := n.do("GET", "/kv/b/k", "", "Accept: "+accept, "If-Match: "+other); a.status != 300 {
-				t.Errorf("%s, If-Match of %s: %d", accept, known, a.status)
-			}
+		a := n.do("GET", "/kv/b/k", "", "Accept: text/html", "Accept: "+accept, "If-None-Match: "+tag)
+		if a.status != 300 || a.Header.Get("Vary") != "Accept" || a.Header.Get("ETag") != tag {
+			t.Errorf("%s: %d %v", accept, a.status, a.Header)
 		}
 		n.do("PUT", "/kv/b/k", "both", "If-Match: "+tag, contextHeader(newToken(3, 4)))
 	}
@@ -158,7 +155,7 @@ func TestSiblingETagsDependOnFormat(t *testing.T) {
 // HTTP/1.0 has no chunked encoding, so closing the connection ends a response of unknown length.
 func TestSiblingsOverHTTP10(t *testing.T) {
 	w := startServer(t, fixedReadKV(threeSiblings(t))).dial()
-	w.send("GET /kv/b/k HTTP/1.0\r\nAccept: application/json\r\n\r\n")
+	w.send("GET /v1/kv/b/k HTTP/1.0\r\nAccept: application/json\r\n\r\n")
 	a := w.readResponse("GET")
 	if a.status != 300 || !a.Close || !json.Valid([]byte(a.body)) || fmt.Sprint(a.TransferEncoding) != "[]" {
 		t.Errorf("%d close=%v %v %q", a.status, a.Close, a.TransferEncoding, a.body)

@@ -20,23 +20,23 @@ type smugglingCase struct {
 
 const (
 	host     = "Host: a\r\n"
-	evil     = "GET /kv/b/evil HTTP/1.1\r\nHost: a\r\n\r\n"
-	getHead  = "GET /kv/b/k HTTP/1.1\r\nHost: a\r\n"
-	putHead  = "PUT /kv/b/k HTTP/1.1\r\nHost: a\r\n"
-	badPut   = "PUT /kv/b/k?x=1 HTTP/1.1\r\nHost: a\r\n"
+	evil     = "GET /v1/kv/b/evil HTTP/1.1\r\nHost: a\r\n\r\n"
+	getHead  = "GET /v1/kv/b/k HTTP/1.1\r\nHost: a\r\n"
+	putHead  = "PUT /v1/kv/b/k HTTP/1.1\r\nHost: a\r\n"
+	badPut   = "PUT /v1/kv/b/k?x=1 HTTP/1.1\r\nHost: a\r\n"
 	chunks   = "Transfer-Encoding: chunked\r\n"
 	five     = "Content-Length: 5\r\n"
-	next     = "GET /kv/b/next HTTP/1.1\r\nHost: a\r\n\r\n"
-	evilFits = "Content-Length: 36\r\n\r\n" + evil
-	evilPut  = `put b/k="GET /kv/b/evil HTTP/1.1\r\nHost: a\r\n\r\n"`
-	evilPart = chunks + "\r\n24\r\n" + evil + "\r\n0\r\n\r\n"
+	next     = "GET /v1/kv/b/next HTTP/1.1\r\nHost: a\r\n\r\n"
+	evilFits = "Content-Length: 39\r\n\r\n" + evil
+	evilPut  = `put b/k="GET /v1/kv/b/evil HTTP/1.1\r\nHost: a\r\n\r\n"`
+	evilPart = chunks + "\r\n27\r\n" + evil + "\r\n0\r\n\r\n"
 )
 
 // longChunk is a chunk with one byte of data and an extension of 4000 bytes.
 var longChunk = "1;" + strings.Repeat("x", 4000) + "\r\na\r\n"
 
 // evilMany is a body of smuggled requests that is larger than a connection's buffers.
-var evilMany = "Content-Length: 9000\r\n\r\n" + strings.Repeat(evil, 250)
+var evilMany = "Content-Length: 9750\r\n\r\n" + strings.Repeat(evil, 250)
 
 var smugglingCases = []smugglingCase{
 	// Conflicting ways to say where the body ends.
@@ -63,11 +63,11 @@ var smugglingCases = []smugglingCase{
 
 	// Requests without any body length. The server stores an empty value only if the client cannot have meant
 	// to send a body.
-	{"no length in HTTP/1.0", "PUT /kv/b/k HTTP/1.0\r\n\r\nhello", []int{411}, nil},
-	{"no length in HTTP/1.0 with keep-alive", "PUT /kv/b/k HTTP/1.0\r\nConnection: keep-alive\r\n\r\n" + evil, []int{411}, nil},
+	{"no length in HTTP/1.0", "PUT /v1/kv/b/k HTTP/1.0\r\n\r\nhello", []int{411}, nil},
+	{"no length in HTTP/1.0 with keep-alive", "PUT /v1/kv/b/k HTTP/1.0\r\nConnection: keep-alive\r\n\r\n" + evil, []int{411}, nil},
 	{"no length and a type", putHead + "Content-Type: text/plain\r\n\r\n" + evil, []int{411}, nil},
 	{"no length and no type", putHead + "\r\n" + next, []int{204, 200}, []string{`put b/k=""`, "get b/next"}},
-	{"length zero in HTTP/1.0", "PUT /kv/b/k HTTP/1.0\r\nContent-Length: 0\r\n\r\n", []int{204}, []string{`put b/k=""`}},
+	{"length zero in HTTP/1.0", "PUT /v1/kv/b/k HTTP/1.0\r\nContent-Length: 0\r\n\r\n", []int{204}, []string{`put b/k=""`}},
 	{"length zero and a type", putHead + "Content-Type: a/b\r\nContent-Length: 0\r\n\r\n", []int{204}, []string{`put b/k=""`}},
 
 	// Transfer encodings that some software treats as chunked.
@@ -80,7 +80,7 @@ var smugglingCases = []smugglingCase{
 	{"encoding with a vertical tab", putHead + "Transfer-Encoding: \vchunked\r\n\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"encoding with a form feed", putHead + "Transfer-Encoding:\fchunked\r\n\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"encoding with NUL", putHead + "Transfer-Encoding: chunked\x00\r\n\r\n0\r\n\r\n" + evil, []int{400}, nil},
-	{"encoding in HTTP/1.0", "PUT /kv/b/k HTTP/1.0\r\n" + host + chunks + "\r\n0\r\n\r\n" + evil, []int{400}, nil},
+	{"encoding in HTTP/1.0", "PUT /v1/kv/b/k HTTP/1.0\r\n" + host + chunks + "\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"encoding after a tab", putHead + "Transfer-Encoding:\tchunked\r\n\r\n0\r\n\r\n", []int{204}, []string{`put b/k=""`}},
 
 	// Malformed header names that some software corrects.
@@ -98,10 +98,10 @@ var smugglingCases = []smugglingCase{
 	{"folded value", putHead + "X: y\r\n Content-Length: 5\r\n\r\n" + evil, []int{400}, nil},
 	{"folded by a tab", putHead + "Transfer-Encoding:\r\n\tchunked\r\n\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"two tokens", getHead + "Authorization: Bearer a\r\nauthorization: Bearer b\r\n\r\n", []int{400}, nil},
-	{"folded first field", "PUT /kv/b/k HTTP/1.1\r\n Host: a\r\n\r\n" + evil, []int{400}, nil},
-	{"bare line feeds", "GET /kv/b/k HTTP/1.1\nHost: a\n\n" + evil, []int{400}, nil},
+	{"folded first field", "PUT /v1/kv/b/k HTTP/1.1\r\n Host: a\r\n\r\n" + evil, []int{400}, nil},
+	{"bare line feeds", "GET /v1/kv/b/k HTTP/1.1\nHost: a\n\n" + evil, []int{400}, nil},
 	{"bare line feed in a field", putHead + "X: y\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n" + evil, []int{400}, nil},
-	{"bare line feed ends the head", "GET /kv/b/k HTTP/1.1\r\nHost: a\r\n\n" + evil, []int{400}, nil},
+	{"bare line feed ends the head", "GET /v1/kv/b/k HTTP/1.1\r\nHost: a\r\n\n" + evil, []int{400}, nil},
 	{"bare carriage return in a field", putHead + "X: y\rz\r\n\r\n" + evil, []int{400}, nil},
 	{"two carriage returns", putHead + "X: y\r\r\n\r\n" + evil, []int{400}, nil},
 	{"two empty lines first", "\r\n\r\n" + evil, []int{400}, nil},
@@ -110,42 +110,42 @@ var smugglingCases = []smugglingCase{
 	{"NUL first", "\x00" + evil, []int{400}, nil},
 
 	// Request lines that some software parses differently.
-	{"method in lower case", "get /kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"method in mixed case", "Get /kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"no method", " /kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"method with a control", "GE\x01T /kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"absolute target with a user", "GET http://evil@a/kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"absolute target of another host", "GET http://evil/kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"method in lower case", "get /v1/kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"method in mixed case", "Get /v1/kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"no method", " /v1/kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"method with a control", "GE\x01T /v1/kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"absolute target with a user", "GET http://evil@a/v1/kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"absolute target of another host", "GET http://evil/v1/kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
 	{"authority target", "CONNECT evil:80 HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
 	{"asterisk target", "OPTIONS * HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"two spaces", "GET  /kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"space in the target", "GET /kv/b/k x HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"tab in the target", "GET /kv/b/\tk HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"no version", "GET /kv/b/k\r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"version 0.9", "GET /kv/b/k HTTP/0.9\r\n" + host + "\r\n" + evil, []int{505}, nil},
-	{"version 1.2", "GET /kv/b/k HTTP/1.2\r\n" + host + "\r\n" + evil, []int{505}, nil},
+	{"two spaces", "GET  /v1/kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"space in the target", "GET /v1/kv/b/k x HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"tab in the target", "GET /v1/kv/b/\tk HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"no version", "GET /v1/kv/b/k\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"version 0.9", "GET /v1/kv/b/k HTTP/0.9\r\n" + host + "\r\n" + evil, []int{505}, nil},
+	{"version 1.2", "GET /v1/kv/b/k HTTP/1.2\r\n" + host + "\r\n" + evil, []int{505}, nil},
 	{"version 2.0", "PRI / HTTP/2.0\r\n\r\nSM\r\n\r\n", []int{505}, nil},
-	{"version in lower case", "GET /kv/b/k http/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"version with a space after", "GET /kv/b/k HTTP/1.1 \r\n" + host + "\r\n" + evil, []int{400}, nil},
-	{"fragment", "GET /kv/b/k#x HTTP/1.1\r\n" + host + "\r\n", []int{400}, nil},
+	{"version in lower case", "GET /v1/kv/b/k http/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"version with a space after", "GET /v1/kv/b/k HTTP/1.1 \r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"fragment", "GET /v1/kv/b/k#x HTTP/1.1\r\n" + host + "\r\n", []int{400}, nil},
 
 	// Missing, repeated and malformed Host headers.
-	{"no host", "GET /kv/b/k HTTP/1.1\r\n\r\n" + evil, []int{400}, nil},
-	{"empty host and a host", "GET /kv/b/k HTTP/1.1\r\nHost:\r\n" + host + "\r\n" + evil, []int{400}, nil},
+	{"no host", "GET /v1/kv/b/k HTTP/1.1\r\n\r\n" + evil, []int{400}, nil},
+	{"empty host and a host", "GET /v1/kv/b/k HTTP/1.1\r\nHost:\r\n" + host + "\r\n" + evil, []int{400}, nil},
 	{"two hosts", getHead + host + "\r\n" + evil, []int{400}, nil},
-	{"host with a path", "GET /kv/b/k HTTP/1.1\r\nHost: a/b\r\n\r\n" + evil, []int{400}, nil},
-	{"host with a user", "GET /kv/b/k HTTP/1.1\r\nHost: a@b\r\n\r\n" + evil, []int{400}, nil},
-	{"host with a space", "GET /kv/b/k HTTP/1.1\r\nHost: a b\r\n\r\n" + evil, []int{400}, nil},
+	{"host with a path", "GET /v1/kv/b/k HTTP/1.1\r\nHost: a/b\r\n\r\n" + evil, []int{400}, nil},
+	{"host with a user", "GET /v1/kv/b/k HTTP/1.1\r\nHost: a@b\r\n\r\n" + evil, []int{400}, nil},
+	{"host with a space", "GET /v1/kv/b/k HTTP/1.1\r\nHost: a b\r\n\r\n" + evil, []int{400}, nil},
 
 	// Bodies on methods that take none, and bodies that the handler does not read.
 	{"GET with a body", getHead + evilFits, []int{400}, nil},
 	{"GET with a body longer than the buffer", getHead + evilMany, []int{400}, nil},
 	{"GET with no chunk but the last", getHead + chunks + "\r\n0\r\n\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
-	{"HEAD with no chunk but the last", "HEAD /kv/b/k HTTP/1.1\r\n" + host + chunks + "\r\n0\r\n\r\n", []int{200}, []string{"get b/k"}},
+	{"HEAD with no chunk but the last", "HEAD /v1/kv/b/k HTTP/1.1\r\n" + host + chunks + "\r\n0\r\n\r\n", []int{200}, []string{"get b/k"}},
 	{"GET with chunks", getHead + evilPart, []int{400}, nil},
-	{"HEAD with a body", "HEAD /kv/b/k HTTP/1.1\r\n" + host + evilMany, []int{400}, nil},
-	{"DELETE with chunks", "DELETE /kv/b/k HTTP/1.1\r\n" + host + evilPart, []int{400}, nil},
-	{"POST with a body", "POST /kv/b/k HTTP/1.1\r\n" + host + evilMany, []int{405}, nil},
+	{"HEAD with a body", "HEAD /v1/kv/b/k HTTP/1.1\r\n" + host + evilMany, []int{400}, nil},
+	{"DELETE with chunks", "DELETE /v1/kv/b/k HTTP/1.1\r\n" + host + evilPart, []int{400}, nil},
+	{"POST with a body", "POST /v1/kv/b/k HTTP/1.1\r\n" + host + evilMany, []int{405}, nil},
 	{"bad request with chunks", badPut + evilPart, []int{400}, nil},
 	{"refused with a body longer than the buffer", badPut + evilMany, []int{400}, nil},
 	{"too large a body", putHead + "Content-Length: 9999999\r\n\r\n" + strings.Repeat(evil, 300), []int{413}, nil},
@@ -153,7 +153,7 @@ var smugglingCases = []smugglingCase{
 	{"upgrade is ignored", getHead + "Connection: Upgrade\r\nUpgrade: h2c\r\n\r\n", []int{200}, []string{"get b/k"}},
 	{"nothing after close", getHead + "Connection: close\r\n\r\n" + evil, []int{200}, []string{"get b/k"}},
 	{"nothing after close in a list", getHead + "Connection: te, CLOSE\r\n\r\n" + evil, []int{200}, []string{"get b/k"}},
-	{"nothing after HTTP/1.0", "GET /kv/b/k HTTP/1.0\r\n\r\n" + evil, []int{200}, []string{"get b/k"}},
+	{"nothing after HTTP/1.0", "GET /v1/kv/b/k HTTP/1.0\r\n\r\n" + evil, []int{200}, []string{"get b/k"}},
 
 	// Malformed chunks and trailers.
 	{"chunk of no size", putHead + chunks + "\r\n\r\nhello" + evil, []int{400}, nil},
@@ -177,13 +177,13 @@ var smugglingCases = []smugglingCase{
 	// Unusual but valid requests, after which the connection stays usable, and truncated requests.
 	{"two pipelined requests", getHead + "\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
 	{"an empty line before each of two", "\r\n" + getHead + "\r\n\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
-	{"an empty host", "GET /kv/b/k HTTP/1.1\r\nhost: \r\nX: \xff\r\n\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
-	{"an empty host before chunks", "PUT /kv/b/k HTTP/1.1\r\nHost:\r\n" + evilPart, []int{204}, []string{evilPut}},
+	{"an empty host", "GET /v1/kv/b/k HTTP/1.1\r\nhost: \r\nX: \xff\r\n\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
+	{"an empty host before chunks", "PUT /v1/kv/b/k HTTP/1.1\r\nHost:\r\n" + evilPart, []int{204}, []string{evilPut}},
 	{"a body that is a request", putHead + evilFits, []int{204}, []string{evilPut}},
 	{"chunks that are a request", putHead + evilPart, []int{204}, []string{evilPut}},
 	{"the buffered body of a refused request is skipped", badPut + evilFits + next, []int{400, 200}, []string{"get b/next"}},
 	{"a body cut short", putHead + "Content-Length: 50\r\n\r\n" + evil, nil, nil},
-	{"chunks cut short", putHead + chunks + "\r\n24\r\n" + evil, nil, nil},
+	{"chunks cut short", putHead + chunks + "\r\n27\r\n" + evil, nil, nil},
 	{"a head cut short", putHead + "Content-Le", nil, nil},
 }
 

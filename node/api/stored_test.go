@@ -35,7 +35,7 @@ func TestFalseEncodingIsOmitted(t *testing.T) {
 		for data, want := range map[string]string{string(encoded): encoding, string(encoded[:len(encoded)-3]): "", string(text): ""} {
 			n := serveValue(t, data, "", kv.Meta{Name: "Content-Encoding", Value: encoding})
 			for header, want := range map[string]string{"Accept-Encoding: gzip": want, "Origin: null": want, "Accept: */*": encoding} {
-				if a := n.do("GET", "/v1/kv/b/k", "", header); a.body != data || a.Header.Get("Content-Encoding") != want {
+				if a := n.do("GET", "/kv/b/k", "", header); a.body != data || a.Header.Get("Content-Encoding") != want {
 					t.Errorf("%d bytes as %s, with %s: got %v, want the encoding %q", len(data), encoding, header, a.Header, want)
 				}
 			}
@@ -63,7 +63,7 @@ func TestPythonGetsFewerThan100Headers(t *testing.T) {
 		}
 		n := serveValue(t, "v", "", meta...)
 		for header, want := range map[string]int{"Accept-Encoding: gzip": want, "User-Agent: Python-urllib": want, "User-Agent: curl": 200} {
-			if a := n.do("GET", "/v1/kv/b/k", "", header); a.status != want {
+			if a := n.do("GET", "/kv/b/k", "", header); a.status != want {
 				t.Errorf("%d fields with %s: got status %d, want %d", count, header, a.status, want)
 			}
 		}
@@ -93,7 +93,7 @@ func TestLargeMetadataMovesToTheBodyForProxies(t *testing.T) {
 		if inHeader := a.Header.Get("X-Starling-Meta-Caption") == caption; a.status != want || inHeader == strings.Contains(a.body, caption) {
 			t.Errorf("%d bytes: got status %d, want %d with the metadata in one place", size, a.status, want)
 		}
-		if a := n.do("GET", "/v1/kv/b/k", ""); a.status != 200 {
+		if a := n.do("GET", "/kv/b/k", ""); a.status != 200 {
 			t.Errorf("%d bytes over HTTP/1.1: got status %d", size, a.status)
 		}
 	}
@@ -116,11 +116,9 @@ func TestEventsHaveTheEncoding(t *testing.T) {
 	e := valueEvent()
 	e.Result.Values[0].Value.Meta = []kv.Meta{{Name: "Content-Encoding", Value: "br"}}
 	n := startServer(t, new(fakeKV), func(o *Options) { o.Watch = fixedEvents{e} })
-	for _, version := range apiVersions {
-		a := n.do("GET", version+"/watch/b?wait=1m", "")
-		if !strings.Contains(a.body, `"content_encoding":"br"`) || !strings.Contains(a.body, `"meta":{"Content-Encoding":"br"}`) {
-			t.Errorf("version %q: %s", version, a.body)
-		}
+	a := n.do("GET", "/watch/b?wait=1m", "")
+	if !strings.Contains(a.body, `"content_encoding":"br"`) || !strings.Contains(a.body, `"meta":{"Content-Encoding":"br"}`) {
+		t.Errorf("got %s", a.body)
 	}
 }
 

@@ -59,7 +59,7 @@ func TestOnlyOwnMachineNeedsNoToken(t *testing.T) {
 			if isOpen {
 				c.status = 200
 			}
-			for port, target := range map[httpd.Port]string{httpd.DataPort: "/v1/kv/b/k", httpd.AdminPort: "/metrics"} {
+			for port, target := range map[httpd.Port]string{httpd.DataPort: "/kv/b/k", httpd.AdminPort: "/metrics"} {
 				w := connectFrom(t, s, port, c.from, c.to)
 				if a := w.get(target, c.field); a.status != c.status || a.status != 200 && !strings.Contains(a.body, "starling access open") {
 					t.Errorf("open %t, %s, %+v: got %d %.200s", isOpen, target, c, a.status, a.body)
@@ -91,7 +91,7 @@ func TestProxiedRequestsAreAuthorized(t *testing.T) {
 	if a := n.do("POST", "/batch", `{"requests": [{"put": "b/k", "value": ""}]}`, proxied, reader); !strings.Contains(a.body, "lacks_role") {
 		t.Errorf("a write with a read token: %d %s", a.status, a.body)
 	}
-	w.send("GET /kv/b/k HTTP/1.0\r\nHost: 127.0.0.1:8701\r\nConnection: close\r\n\r\n")
+	w.send("GET /v1/kv/b/k HTTP/1.0\r\nHost: 127.0.0.1:8701\r\nConnection: close\r\n\r\n")
 	if a := w.readResponse("GET"); a.status != 401 {
 		t.Errorf("a request as an unconfigured nginx sends it: got %d, want 401", a.status)
 	}

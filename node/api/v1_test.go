@@ -1,6 +1,7 @@
 package api
 
 import (
+	"bufio"
 	"context"
 	"net"
 	"slices"
@@ -9,8 +10,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -24,24 +25,51 @@ func startForwardingServer(t *testing.T, store *fakeKV, change ...func(*Options)
 	})...)
 }
 
-func TestV1HasEveryRouteWithItsAccessRules(t *testing.T) {
-	table := new(fakeAccess)
-	n := startForwardingServer(t, new(fakeKV), withAccess(table), withDev(t))
-	token, _, err := table.createToken(access.Grant{Role: access.Read, Buckets: []string{"b"}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	table.requireTokens()
+// A client of release 0.8 takes status 404 for a missing key, and would misread the responses of /v1.
+func TestRoutesNeedThePrefix(t *testing.T) {
+	store := new(fakeKV)
+	n := startForwardingServer(t, store, withDev(t))
+	prefixIsOptional := []string{"/livez", "/readyz", "/ok-to-stop", "/metrics", "/debug/pprof/", "/", "/console/"}
 	for _, r := range n.routes {
 		for _, m := range r.Methods {
-			for _, header := range []string{"X-Nothing: 1", "Authorization: Bearer " + token} {
-				target, body := validTarget(r.Path, m.Name), validBody(r.Path, m.Name)
-				want := do(t, n.admin, m.Name, target, body, header).status
-				if got := do(t, n.admin, m.Name, "/v1"+target, body, header); got.status != want {
-					t.Errorf("%s /v1%s: %d %s, want %d", m.Name, target, got.status, got.body, want)
+			target, body := validTarget(r.Path, m.Name), validBody(r.Path, m.Name)
+			if slices.Contains(prefixIsOptional, r.Path) {
+				if a := doVerbatim(t, n.admin, m.Name, target, body); a.status != 200 {
+					t.Errorf("%s %s: %d %s", m.Name, target, a.status, a.body)
+				}
+				continue
+			}
+			for _, addr := range []string{n.data, n.admin} {
+				a := doVerbatim(t, addr, m.Name, target, body)
+				if a.status != 400 || m.Name != "HEAD" && !strings.Contains(a.body, "start with /v1: add that prefix, or upgrade the client") {
+					t.Errorf("%s %s: %d %s, want 400 with the remedy", m.Name, target, a.status, a.body)
 				}
 			}
 		}
+	}
+	for _, request := range []string{"PUT /kv/b/k", "POST /batch"} {
+		method, target, _ := strings.Cut(request, " ")
+		if e := doVerbatim(t, n.data, method, target, batchBody).decodeError(t); e.Outcome != kv.NotApplied {
+			t.Errorf("%s has the outcome %q, want not_applied", request, e.Outcome)
+		}
+	}
+	if served := store.requestLog(); len(served) > 0 {
+		t.Errorf("the store got %q", served)
+	}
+}
+
+// A node of release 0.8 omits the prefix in its own requests to a peer, and in those that it forwards for its command line.
+func TestPeersMayOmitThePrefix(t *testing.T) {
+	n := startServer(t, new(fakeKV))
+	for target, want := range map[string]int{"/repairs": 200, "/cluster": 200, "/nodes?self=true": 200, "/hash/b/k?field=f": 400} {
+		near, far := net.Pipe()
+		go n.server.ServeConn(far, httpd.AdminPort, true)
+		w := &rawClient{Conn: near, t: t, in: bufio.NewReader(near)}
+		w.send(formatVerbatim("GET", target))
+		if a := w.readResponse("GET"); a.status != want {
+			t.Errorf("%s: %d %s, want %d", target, a.status, a.body, want)
+		}
+		_ = w.Close()
 	}
 }
 
@@ -49,10 +77,9 @@ func TestV1Responses(t *testing.T) {
 	n := startForwardingServer(t, &fakeKV{list: func(_ context.Context, l coordinator.List) (coordinator.ListResult, error) {
 		return coordinator.ListResult{Next: l.Prefix}, nil
 	}})
-	n.do("POST", "/v1/hash/b/k+", `{"set": {"first name": "Ann"}}`)
-	n.do("POST", "/v1/zset/b/k", `{"set": {"ann": 12.5}}`)
+	n.do("POST", "/hash/b/k+", `{"set": {"first name": "Ann"}}`)
+	n.do("POST", "/zset/b/k", `{"set": {"ann": 12.5}}`)
 	for target, want := range map[string]string{
-		"/kv/b?prefix=a+%2B":                   `"a++"`,
 		"/v1/kv/b?prefix=a+%2B":                `"a +"`,
 		"/v1/node/n2/kv/b?prefix=a+%2B":        `"a +"`,
 		"HTTP://starling/v1/kv/b?prefix=a+%2B": `"a +"`,
@@ -64,7 +91,7 @@ func TestV1Responses(t *testing.T) {
 		"/v1/v1/cluster":                       "no_route",
 		"/v1cluster":                           "no_route",
 	} {
-		if got := do(t, n.admin, "GET", target, ""); !strings.Contains(got.body, want) {
+		if got := doVerbatim(t, n.admin, "GET", target, ""); !strings.Contains(got.body, want) {
 			t.Errorf("%s: %d %s, want %s", target, got.status, got.body, want)
 		}
 	}
@@ -81,31 +108,29 @@ func TestConditionsFollowRFC9110(t *testing.T) {
 	const before = "If-Unmodified-Since: Sun, 22 Nov 2026 09:59:59 GMT"
 	for _, c := range []struct {
 		method, key, headers string
-		plain, v1            int
+		want                 int
 	}{
-		{"GET", "one", before, 412, 412},
-		{"GET", "one", "If-Unmodified-Since: Sun, 22 Nov 2026 10:00:00 GMT", 200, 200},
-		{"GET", "one", "If-Unmodified-Since: yesterday", 200, 200},
-		{"GET", "one", before + "\r\nIf-Match: *", 200, 200},
-		{"PUT", "one", before + "\r\nIf-Match: *", 204, 204},
-		{"GET", "none", `If-Match: "0000000000000001"`, 412, 404},
-		{"GET", "none", "If-Match: *", 412, 404},
-		{"GET", "two", `If-Match: "0000000000000001"`, 412, 300},
-		{"GET", "two", "If-None-Match: *", 304, 300},
+		{"GET", "one", before, 412},
+		{"GET", "one", "If-Unmodified-Since: Sun, 22 Nov 2026 10:00:00 GMT", 200},
+		{"GET", "one", "If-Unmodified-Since: yesterday", 200},
+		{"GET", "one", before + "\r\nIf-Match: *", 200},
+		{"PUT", "one", before + "\r\nIf-Match: *", 204},
+		{"GET", "none", `If-Match: "0000000000000001"`, 404},
+		{"GET", "none", "If-Match: *", 404},
+		{"GET", "two", `If-Match: "0000000000000001"`, 300},
+		{"GET", "two", "If-None-Match: *", 300},
 	} {
-		for prefix, want := range map[string]int{"": c.plain, "/v1": c.v1} {
-			if got := n.do(c.method, prefix+"/kv/b/"+c.key, "", c.headers).status; got != want {
-				t.Errorf("%s %s/kv/b/%s with %q: %d, want %d", c.method, prefix, c.key, c.headers, got, want)
-			}
+		if got := n.do(c.method, "/kv/b/"+c.key, "", c.headers).status; got != c.want {
+			t.Errorf("%s %s with %q: %d, want %d", c.method, c.key, c.headers, got, c.want)
 		}
 	}
 	for key, want := range map[string]string{"ttl": "2026-11-22T11:00:00.000Z", "one": ""} {
-		a := n.do("GET", "/v1/kv/b/"+key, "", "If-None-Match: *")
+		a := n.do("GET", "/kv/b/"+key, "", "If-None-Match: *")
 		if a.status != 304 || !slices.Equal(a.Header[schema.HeaderExpires], []string{want}) {
 			t.Errorf("revalidating %s: %d %v", key, a.status, a.Header)
 		}
 	}
-	if a := n.do("GET", "/v1/kv/b/one", "", `If-Match: W/"0000000000000001"`); !strings.Contains(a.body, "weak") {
+	if a := n.do("GET", "/kv/b/one", "", `If-Match: W/"0000000000000001"`); !strings.Contains(a.body, "weak") {
 		t.Errorf("a weak ETag: %s", a.body)
 	}
 }
@@ -136,7 +161,7 @@ func TestListingEntries(t *testing.T) {
 		"include=all":              "use metadata or values",
 		"start=b&end=a&order=desc": "lower bound",
 	} {
-		if a := n.do("GET", "/v1/kv/b?"+query, ""); !strings.Contains(a.body, want) {
+		if a := n.do("GET", "/kv/b?"+query, ""); !strings.Contains(a.body, want) {
 			t.Errorf("%s: %s, want %s", query, a.body, want)
 		}
 	}
@@ -144,7 +169,7 @@ func TestListingEntries(t *testing.T) {
 
 func TestBatchPassesOnReadOptions(t *testing.T) {
 	store := new(fakeKV)
-	startServer(t, store).do("POST", "/v1/batch?monotonic=true&exact=true", `{"requests": [{"get": "b/k"}]}`)
+	startServer(t, store).do("POST", "/batch?monotonic=true&exact=true", `{"requests": [{"get": "b/k"}]}`)
 	if len(store.requestLog()) != 1 || !store.gets[0].Monotonic || !store.gets[0].Exact {
 		t.Errorf("the store got %+v", store.gets)
 	}

@@ -48,7 +48,7 @@ var someEvents = fixedEvents{valueEvent(), {Key: "bob"}, {Key: "abe", Kinds: []k
 
 func getWatch(t *testing.T, s *testServer, query, last string) *http.Response {
 	t.Helper()
-	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+s.data+"/watch/b"+query, nil)
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+s.data+"/v1/watch/b"+query, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -22,7 +22,7 @@ import (
 // adminNetwork reaches the admin ports, as a command does. Each request takes a round trip. It implements [backupcluster.Network].
 type adminNetwork struct{ cluster *cluster }
 
-const firstNode = "http://n1"
+const firstNode = "http://n1/v1"
 
 func (a adminNetwork) send(ctx context.Context, method, target string, content []byte) ([]byte, http.Header, error) {
 	request, err := http.NewRequestWithContext(ctx, method, target, bytes.NewReader(content))
@@ -68,7 +68,7 @@ func (a adminNetwork) FetchState(ctx context.Context, _ schema.Cluster) (state s
 
 func (adminNetwork) FindMembers(_ context.Context, state schema.Cluster) (members []backupcluster.Member) {
 	for _, n := range state.Nodes {
-		members = append(members, backupcluster.Member{Name: n.Name, URL: "http://" + n.Name, Self: n})
+		members = append(members, backupcluster.Member{Name: n.Name, URL: "http://" + n.Name + "/v1", Self: n})
 	}
 	return members
 }

@@ -43,7 +43,7 @@ func (s *Standby) Routes() []*httpd.Route {
 // ProbeRoutes returns a standby's own versions of the health checks, the metrics and the console's address.
 func (s *Standby) ProbeRoutes(metrics http.Handler) []*httpd.Route {
 	route := func(path string, ports httpd.Port, role access.Role, respond func(*httpd.Exchange)) *httpd.Route {
-		return httpd.NewRoute(path, ports, httpd.ScopeCluster).Get(role, func(x *httpd.Exchange) error {
+		return httpd.NewRoute(path, ports, httpd.ScopeCluster).WithOptionalPrefix().Get(role, func(x *httpd.Exchange) error {
 			respond(x)
 			return nil
 		})

@@ -114,7 +114,7 @@ func (c *cluster) writeBatches(ctx context.Context, node int, next, size *atomic
 			writes[i] = fmt.Appendf(nil, `{"put":"%s/%s","overwrite":true,"value":"%s"}`,
 				bucket, appendKey(nil, first+i), bytes.ReplaceAll(order, []byte(`"`), []byte(`\"`)))
 		}
-		if err := writeAll(ctx, c.listEndpoints()[node]+"/batch?w=all", writes); err != nil {
+		if err := writeAll(ctx, c.listEndpoints()[node]+"/v1/batch?w=all", writes); err != nil {
 			return err
 		}
 	}

@@ -34,7 +34,7 @@ type Network interface {
 // Member says how to reach the admin port of one node.
 type Member struct {
 	Name string
-	URL  string      // base URL of the admin routes, possibly proxied by another node
+	URL  string      // base URL of the admin routes, including /v1, and possibly proxied by another node
 	Self schema.Node // the node's description of itself
 	Err  error       // why the admin port is unreachable; nil if it is reachable
 }

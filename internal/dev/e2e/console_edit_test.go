@@ -52,7 +52,7 @@ func (p *console) pressToClose(selector string) {
 func checkJSONMerge(c *devCluster, p *console) {
 	const milk, tea = `{"id":9007199254740993,"item":"milk"}`, `{"item": "tea", "id": 9007199254740993}`
 	for _, value := range []string{milk, tea} {
-		c.post("/batch", fmt.Sprintf(`{"requests":[{"put":"carts/ann","value":%q,"content_type":"application/json"}]}`, value))
+		c.post("/v1/batch", fmt.Sprintf(`{"requests":[{"put":"carts/ann","value":%q,"content_type":"application/json"}]}`, value))
 	}
 	p.run(`location.hash = "#/data/carts"`)
 	p.press(`#keys a[href="#/siblings/carts/ann"]`)
@@ -74,20 +74,20 @@ func checkJSONMerge(c *devCluster, p *console) {
 func checkValueEditing(c *devCluster, p *console) {
 	const key = "notes/a%20%2B%FF"
 	c.put(1, key, `{"id":9007199254740993,"n":1.50,"text":"old"}`)
-	mustSend(c.t, http.MethodPut, c.plan.Node(1).Admin, "/buckets/notes", `{"ttl": "1h"}`, http.StatusOK)
+	mustSend(c.t, http.MethodPut, c.plan.Node(1).Admin, "/v1/buckets/notes", `{"ttl": "1h"}`, http.StatusOK)
 	p.run(`location.hash = "#/key/` + key + `"`)
 	p.press("[data-op=edit]:enabled")
 	p.replaceText("textarea", `"text": "old"`, `"text": "my, text"`)
 	p.pressToClose("[data-op=store]")
-	c.expectBody("/kv/"+key, `{"id":9007199254740993,"n":1.50,"text":"my, text"}`)
-	c.expectBody("/expire/"+key, "null") // the bucket's default TTL must not apply
+	c.expectBody("/v1/kv/"+key, `{"id":9007199254740993,"n":1.50,"text":"my, text"}`)
+	c.expectBody("/v1/expire/"+key, "null") // the bucket's default TTL must not apply
 
 	p.press("[data-op=edit]:enabled")
 	p.replaceText("textarea", "my, text", "mine")
 	c.put(1, key+"?overwrite=true&ttl=72h", "theirs")
 	p.press("[data-op=store]:enabled")
 	p.awaitText(".editor .notice", "the key has changed")
-	c.expectBody("/kv/"+key, "theirs")
+	c.expectBody("/v1/kv/"+key, "theirs")
 	p.pressToClose("[data-op=store]")
 	p.awaitText("#contents", "mine")
 	p.awaitText("#contents", "expires in 3 d")
@@ -100,9 +100,9 @@ func checkValueEditing(c *devCluster, p *console) {
 
 func checkItemEditing(c *devCluster, p *console) {
 	c.put(1, "users/7", "a value")
-	c.post("/hash/users/7", `{"set":{"base64:/w==":"Ann\n"}}`)
-	c.post("/set/users/7", `{"add":["admin"]}`)
-	c.post("/zset/users/7", `{"set":{"chess":5}}`)
+	c.post("/v1/hash/users/7", `{"set":{"base64:/w==":"Ann\n"}}`)
+	c.post("/v1/set/users/7", `{"add":["admin"]}`)
+	c.post("/v1/zset/users/7", `{"set":{"chess":5}}`)
 	p.run(`location.hash = "#/key/users/7"`)
 	for _, edit := range [][3]string{
 		{"[data-kind=Hash] [data-op=edit-item]", "Ann", "Zoë"},
@@ -117,9 +117,9 @@ func checkItemEditing(c *devCluster, p *console) {
 	p.press("[data-kind=Set] [data-op=remove-item]")
 	p.pressToClose("dialog[open] .danger")
 	p.awaitText("[data-kind=Set]", "1 member")
-	c.expectBody("/set/users/7", `["guest"]`)
-	c.expectBody("/hash/users/7", `{"base64:/w==":"Zoë\n"}`)
-	c.expectBody("/zset/users/7", `[{"item":"chess","score":12.5}]`)
+	c.expectBody("/v1/set/users/7", `["guest"]`)
+	c.expectBody("/v1/hash/users/7", `{"base64:/w==":"Zoë\n"}`)
+	c.expectBody("/v1/zset/users/7", `[{"item":"chess","score":12.5}]`)
 
 	p.press("[data-op=delete-key]")
 	p.pressToClose("dialog[open] .danger")

@@ -68,7 +68,7 @@ func checkSlowReplica(c *devCluster, p *console) {
 	p.await("the ring marks the replicas", time.Minute, `document.querySelectorAll(".key-ring .replica .link").length === 3`)
 	p.awaitText(".copies", "version vector entry n1")
 	p.awaitText(".copies", "version vector entry n2")
-	c.expectBody("/kv/carts/ann", "tea")
+	c.expectBody("/v1/kv/carts/ann", "tea")
 	p.screenshot("trace-write")
 	p.do(chromedp.EmulateViewport(390, 900))
 	p.await("the page fits a phone", 20*time.Second, `document.documentElement.scrollWidth <= 390`)

@@ -99,7 +99,7 @@ func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 	p := openConsole(t, c.consoleURL())
 	stored := http.Header{"X-Starling-Meta-Author": {"Łukasz Zoë"}, "X-Starling-Meta-Latin1": {"Zo\xeb"}, "Content-Type": {"text/x-cart"}}
 	send := func(method, target, body string, header http.Header) (status int, got http.Header, text string) {
-		address := "http://" + c.plan.Node(1).Listen + "/kv/" + target
+		address := "http://" + c.plan.Node(1).Listen + "/v1/kv/" + target
 		req, err := http.NewRequestWithContext(t.Context(), method, address, strings.NewReader(body))
 		if err != nil {
 			t.Fatal(err)
@@ -148,9 +148,9 @@ func TestConsoleData(t *testing.T) {
 	c := startDevCluster(t, 1)
 	n1 := c.plan.Node(1)
 	const markup = `<img src=x onerror="console.error('ran')">`
-	mustSend(t, http.MethodPut, n1.Admin, "/buckets/shop", `{"ttl": "48h"}`, http.StatusOK)
+	mustSend(t, http.MethodPut, n1.Admin, "/v1/buckets/shop", `{"ttl": "48h"}`, http.StatusOK)
 	c.put(1, "shop/"+url.PathEscape(markup+"\xff\n"), markup+strings.Repeat("x", 5000))
-	mustSend(t, http.MethodPut, n1.Admin, "/slowlog/threshold", `{"threshold": "1ns"}`, http.StatusOK)
+	mustSend(t, http.MethodPut, n1.Admin, "/v1/slowlog/threshold", `{"threshold": "1ns"}`, http.StatusOK)
 	redis := dialRedis(t, n1.Redis)
 	redis("SELECT 8")
 	for i := range 110 { // more than the console requests at a time
@@ -217,7 +217,7 @@ func TestConsoleData(t *testing.T) {
 	p.awaitText("#keys", markup)
 	p.confirmDeletion("shop")
 	p.awaitText(".deletion[data-status=done]", "1 key deleted")
-	mustSend(t, http.MethodGet, n1.Admin, "/buckets/shop", "", http.StatusNotFound)
+	mustSend(t, http.MethodGet, n1.Admin, "/v1/buckets/shop", "", http.StatusNotFound)
 
 	p.click(`nav a[href="#/"]`)
 	p.awaitText("#resources", "1 Redis")
@@ -305,12 +305,12 @@ func (c *devCluster) consoleURL() string { return "http://" + c.plan.Node(1).Adm
 // creates a sibling.
 func (c *devCluster) put(node int, key, value string) {
 	c.t.Helper()
-	mustSend(c.t, http.MethodPut, c.plan.Node(node).Listen, "/kv/"+key, value, http.StatusNoContent)
+	mustSend(c.t, http.MethodPut, c.plan.Node(node).Listen, "/v1/kv/"+key, value, http.StatusNoContent)
 }
 
 func (c *devCluster) get(node int, key string) string {
 	c.t.Helper()
-	return mustSend(c.t, http.MethodGet, c.plan.Node(node).Listen, "/kv/"+key, "", http.StatusOK)
+	return mustSend(c.t, http.MethodGet, c.plan.Node(node).Listen, "/v1/kv/"+key, "", http.StatusOK)
 }
 
 // console is a browser tab that shows the web console.

@@ -34,7 +34,7 @@ func TestExamples(t *testing.T) {
 	cluster.Redis = true
 	nodes := cluster.StartFounders()
 	for _, name := range []string{"example-carts", "example-locks", "example-sessions"} { // turning homes on needs all members
-		mustSend(t, http.MethodPut, nodes[0].Admin, "/buckets/"+name, `{"home": true}`, http.StatusOK)
+		mustSend(t, http.MethodPut, nodes[0].Admin, "/v1/buckets/"+name, `{"home": true}`, http.StatusOK)
 	}
 	nodes[0].Kill()
 
@@ -128,8 +128,7 @@ func (l *responseLoss) proxyHTTP(t *testing.T, node string) string {
 	proxy.ErrorHandler = func(http.ResponseWriter, *http.Request, error) { panic(http.ErrAbortHandler) }
 	routes := http.NewServeMux()
 	routes.Handle("/", proxy)
-	routes.Handle("/cluster", http.NotFoundHandler()) // discovery would let the clients bypass the proxies
-	routes.Handle("/v1/cluster", http.NotFoundHandler())
+	routes.Handle("/v1/cluster", http.NotFoundHandler()) // discovery would let the clients bypass the proxies
 	server := httptest.NewServer(routes)
 	t.Cleanup(server.Close)
 	return server.Listener.Addr().String()

@@ -140,7 +140,7 @@ func TestFollowSurvivesKills(t *testing.T) {
 			for value.Len() < 200 {
 				value.WriteString(rand.Text())
 			}
-			contexts[i] = replaceValue(t, fmt.Sprint(nodes[1].URL, "/kv/b/key", i), value.String()[:200], contexts[i])
+			contexts[i] = replaceValue(t, fmt.Sprint(nodes[1].URL, "/v1/kv/b/key", i), value.String()[:200], contexts[i])
 		}
 	}
 	writeValues(300)

@@ -22,7 +22,7 @@ func (c *apiChecker) sendStandbyRequests() {
 		c.t.Fatal(err)
 	}
 	clustertest.Poll(func() bool {
-		status, _ := clustertest.Send("GET", n.Admin, "/standby", "")
+		status, _ := clustertest.Send("GET", n.Admin, "/v1/standby", "")
 		return status == 200
 	})
 

@@ -249,7 +249,7 @@ func newAPIChecker(t *testing.T, plan devcluster.Plan) *apiChecker {
 		t: t, address: plan.Node(1).Admin, token: secrets.Admins().Token(), compiler: jsonschema.NewCompiler(),
 		operations: map[string]any{}, requests: map[string]string{}, succeeded: map[string]bool{}, failed: map[string]bool{},
 	}
-	c.document = c.decodeJSON([]byte(mustSend(t, http.MethodGet, plan.Node(1).Listen, "/openapi.json", "", http.StatusOK)))
+	c.document = c.decodeJSON([]byte(mustSend(t, http.MethodGet, plan.Node(1).Listen, "/v1/openapi.json", "", http.StatusOK)))
 	for template, item := range asObject(lookUp(c.document, "paths")) {
 		for method, op := range asObject(item) {
 			if lookUp(op, "operationId") != nil {

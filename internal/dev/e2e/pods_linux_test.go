@@ -79,7 +79,7 @@ func (a app) verify(ctx context.Context, host string, key int) error {
 func (a app) request(ctx context.Context, method, host string, key int, body string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	url := fmt.Sprintf("https://%s/kv/orders/%d?timeout=30s", net.JoinHostPort(host, "8701"), key)
+	url := fmt.Sprintf("https://%s/v1/kv/orders/%d?timeout=30s", net.JoinHostPort(host, "8701"), key)
 	req, err := http.NewRequestWithContext(ctx, method, url, strings.NewReader(body))
 	if err != nil {
 		return "", err

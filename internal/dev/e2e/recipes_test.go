@@ -127,7 +127,7 @@ func (r *rehearsal) start(members int, flags ...string) {
 	r.switchCluster(members, flags...)
 	clustertest.StartAll(r.nodes[:members]...)
 	r.run(`starling put carts/ann milk
-		for key in bob eu/{1..8} us/{1..8}; do curl -X PUT -d "tea for $key" "http://127.0.0.1:8701/kv/carts/$key?w=all"; done
+		for key in bob eu/{1..8} us/{1..8}; do curl -X PUT -d "tea for $key" "http://127.0.0.1:8701/v1/kv/carts/$key?w=all"; done
 		starling set add carts/eu/tags new paid; starling counter add carts/eu/visits 42
 		printf '%s\n' 'SET user:ann token EX 9000' 'HSET user:bob name Bob' 'RPUSH jobs a b' 'XADD log 1-1 a b' | redis-cli -p 8751`)
 	if r.want = r.readData(); strings.Count(r.want, `{"key":`) != 24 {

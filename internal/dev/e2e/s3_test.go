@@ -66,15 +66,15 @@ func TestObjectStore(t *testing.T) {
 	source := cluster.StartFounders("--partitions=16")[0]
 	target := clustertest.New(t, 1, 1).StartFounders("--partitions=16")[0]
 	for i := range 100 {
-		mustSend(t, http.MethodPut, source.Listen, fmt.Sprint("/kv/b/key", i), fmt.Sprint("value ", i), http.StatusNoContent)
-		mustSend(t, http.MethodPost, source.Listen, fmt.Sprint("/set/b/set", i), `{"add": ["item"]}`, http.StatusOK)
+		mustSend(t, http.MethodPut, source.Listen, fmt.Sprint("/v1/kv/b/key", i), fmt.Sprint("value ", i), http.StatusNoContent)
+		mustSend(t, http.MethodPost, source.Listen, fmt.Sprint("/v1/set/b/set", i), `{"add": ["item"]}`, http.StatusOK)
 	}
 	large := func(i int) string { return strings.Repeat(fmt.Sprint("large ", i), 10_000) }
 	for i := range largeValues {
-		mustSend(t, http.MethodPut, source.Listen, fmt.Sprint("/kv/b/large", i), large(i), http.StatusNoContent)
+		mustSend(t, http.MethodPut, source.Listen, fmt.Sprint("/v1/kv/b/large", i), large(i), http.StatusNoContent)
 	}
 	cluster.MustCLI(source.URL, "backup", "create", url)
-	mustSend(t, http.MethodPut, source.Listen, "/kv/b/key1?overwrite=true", "again", http.StatusNoContent)
+	mustSend(t, http.MethodPut, source.Listen, "/v1/kv/b/key1?overwrite=true", "again", http.StatusNoContent)
 	cluster.MustCLI(source.URL, "backup", "create", url)
 
 	repo := openRepository(t, url)
@@ -93,11 +93,11 @@ func TestObjectStore(t *testing.T) {
 	if len(want) < 204 || !slices.Equal(got, want) {
 		t.Errorf("the restored node holds\n%v\nwant\n%v", got, want)
 	}
-	if value := mustSend(t, http.MethodGet, target.Listen, "/kv/b/key1", "", http.StatusOK); value != "again" {
+	if value := mustSend(t, http.MethodGet, target.Listen, "/v1/kv/b/key1", "", http.StatusOK); value != "again" {
 		t.Errorf("the overwritten key holds %q after the restore", value)
 	}
 	for i := range largeValues {
-		if mustSend(t, http.MethodGet, target.Listen, fmt.Sprint("/kv/b/large", i), "", http.StatusOK) != large(i) {
+		if mustSend(t, http.MethodGet, target.Listen, fmt.Sprint("/v1/kv/b/large", i), "", http.StatusOK) != large(i) {
 			t.Errorf("large value %d differs after the restore", i)
 		}
 	}
@@ -122,6 +122,6 @@ func TestObjectStore(t *testing.T) {
 // recordHashes returns a sorted list with the key and the hash of each record in the bucket "b" of a node.
 func recordHashes(t *testing.T, n *clustertest.Node) []string {
 	t.Helper()
-	text := mustSend(t, http.MethodGet, n.Admin, "/replica?partition=0-15&brief=true", "", http.StatusOK)
+	text := mustSend(t, http.MethodGet, n.Admin, "/v1/replica?partition=0-15&brief=true", "", http.StatusOK)
 	return slices.DeleteFunc(slices.Sorted(strings.Lines(text)), func(line string) bool { return !strings.Contains(line, `"bucket":"b"`) })
 }

@@ -53,11 +53,11 @@ func TestSetUpThreeNodes(t *testing.T) {
 	}
 
 	for _, c := range parseCommands(`
-    $ curl -s --cacert ca.pem -H "Authorization: Bearer $(cat app.token)" 'https://192.0.2.3:8701/kv/carts/ann?r=3'
+    $ curl -s --cacert ca.pem -H "Authorization: Bearer $(cat app.token)" 'https://192.0.2.3:8701/v1/kv/carts/ann?r=3'
     milk
-    $ curl -s --cacert ca.pem -o /dev/null -w '%{http_code}' https://192.0.2.3:8701/kv/carts/ann
+    $ curl -s --cacert ca.pem -o /dev/null -w '%{http_code}' https://192.0.2.3:8701/v1/kv/carts/ann
     401
-    $ curl -s -o /dev/null -w '%{http_code}' http://192.0.2.3:8701/kv/carts/ann
+    $ curl -s -o /dev/null -w '%{http_code}' http://192.0.2.3:8701/v1/kv/carts/ann
     403`) {
 		workstation.typeCommand(c)
 	}

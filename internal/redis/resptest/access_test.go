@@ -152,7 +152,7 @@ func makeToken(t *testing.T, url, admin, grant string) string {
 	var made struct {
 		Token string `json:"token"`
 	}
-	if adminRequest(t, http.MethodPost, url+"/tokens", admin, grant, &made); made.Token == "" {
+	if adminRequest(t, http.MethodPost, url+"/v1/tokens", admin, grant, &made); made.Token == "" {
 		t.Fatal("the response contains no token")
 	}
 	return made.Token
@@ -160,7 +160,7 @@ func makeToken(t *testing.T, url, admin, grant string) string {
 
 func revokeToken(t *testing.T, url, admin, token string) {
 	t.Helper()
-	adminRequest(t, http.MethodDelete, url+"/tokens/"+access.NameOf(token), admin, "", &struct{}{})
+	adminRequest(t, http.MethodDelete, url+"/v1/tokens/"+access.NameOf(token), admin, "", &struct{}{})
 }
 
 // adminRequest sends an HTTP request with the admin token, and decodes the JSON response into reply.

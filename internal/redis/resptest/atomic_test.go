@@ -276,14 +276,14 @@ func TestKeyGroupsWithItsHashTag(t *testing.T) {
 func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 	c := connect(t)
 	c.doLine("SELECT 7") // select the database before its bucket exists
-	status, reply := httpRequest(t, http.MethodPut, "/buckets/redis-7~tag", "", `{"policy":"lww","home":true}`)
+	status, reply := httpRequest(t, http.MethodPut, "/v1/buckets/redis-7~tag", "", `{"policy":"lww","home":true}`)
 	if status >= 300 {
 		t.Fatal(status, reply)
 	}
 	c.expect(t, "SET name v", "OK")
 	c.expect(t, "RENAME name x:{name}", "CROSSSLOT these keys are not in one group.*")
 	c.expect(t, `EVAL "return redis.call('get', 'x:{name}')" 1 name`, "ERR a script can access only the one key.*")
-	if status, _ := httpRequest(t, http.MethodGet, "/buckets/redis-7~one", "", ""); status != http.StatusNotFound {
+	if status, _ := httpRequest(t, http.MethodGet, "/v1/buckets/redis-7~one", "", ""); status != http.StatusNotFound {
 		t.Error("the database has a second bucket:", status)
 	}
 }
@@ -294,7 +294,7 @@ func TestBucketWithoutHomes(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	n := startOwnNode(t)
 	for db, name := range map[string]string{"1": "redis-1~slot", "2": "redis-2", "8": "redis-8~one"} {
-		adminRequest(t, http.MethodPut, n.AdminURL()+"/buckets/"+name, secret.AdminToken(nodeSecret), `{"policy":"lww"}`, &struct{}{})
+		adminRequest(t, http.MethodPut, n.AdminURL()+"/v1/buckets/"+name, secret.AdminToken(nodeSecret), `{"policy":"lww"}`, &struct{}{})
 		c := connectTo(t, n.RedisAddress())
 		c.expect(t, "SELECT "+db, "OK")
 		if db != "2" {
@@ -312,7 +312,8 @@ func TestBucketWithoutHomes(t *testing.T) {
 		c.expect(t, script, needsHomes)
 		c.expect(t, "SET a 5 NX", needsHomes)
 		c.expect(t, "INCR a", "1")
-		adminRequest(t, http.MethodPut, n.AdminURL()+"/buckets/"+name, secret.AdminToken(nodeSecret), `{"policy":"lww","home":true}`, &struct{}{})
+		adminRequest(t, http.MethodPut, n.AdminURL()+"/v1/buckets/"+name, secret.AdminToken(nodeSecret),
+			`{"policy":"lww","home":true}`, &struct{}{})
 		c.expect(t, script, "2")
 	}
 }

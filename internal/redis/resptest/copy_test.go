@@ -14,7 +14,7 @@ import (
 // separated by spaces.
 func copyBucket(t *testing.T, from, to, query string) string {
 	t.Helper()
-	status, reply := httpRequest(t, "POST", "/copy/"+to+"?non_atomic=true&from="+from+query, "", "")
+	status, reply := httpRequest(t, "POST", "/v1/copy/"+to+"?non_atomic=true&from="+from+query, "", "")
 	var out schema.CopyResult
 	_, document, _ := strings.Cut(reply, "[]") // skip the content type and the empty metadata "[]" before the body
 	if err := json.Unmarshal([]byte(document), &out); err != nil || status != 200 || len(out.Failed) > 0 {
@@ -51,7 +51,7 @@ func TestCopiedBuckets(t *testing.T) {
 			t.Fatalf("%.50s: %s", command, got)
 		}
 	}
-	httpRequest(t, "PUT", "/kv/"+from+"/doc", "text/markdown", "# Milk")
+	httpRequest(t, "PUT", "/v1/kv/"+from+"/doc", "text/markdown", "# Milk")
 	commands := []string{
 		"GET text", "PEXPIRETIME text", "GET number", "SMEMBERS set", "HGETALL hash", "ZRANGE zset 0 -1 WITHSCORES", "LRANGE list 0 -1",
 		"PEXPIRETIME list", "XRANGE stream - +", "XINFO STREAM stream", "SMEMBERS large", "TYPE large", "LRANGE long 0 -1", "GET big", "PTTL set",
@@ -64,8 +64,8 @@ func TestCopiedBuckets(t *testing.T) {
 		expectSameReplies(t, a, b, commands...)
 	}
 	check("", "11 0 0")
-	_, was := httpRequest(t, "GET", "/kv/"+from+"/doc", "", "")
-	if _, is := httpRequest(t, "GET", "/kv/"+to+"/doc", "", ""); is != was || !strings.Contains(is, "markdown] [ann]") {
+	_, was := httpRequest(t, "GET", "/v1/kv/"+from+"/doc", "", "")
+	if _, is := httpRequest(t, "GET", "/v1/kv/"+to+"/doc", "", ""); is != was || !strings.Contains(is, "markdown] [ann]") {
 		t.Errorf("a value with a content type: %s, want %s", is, was)
 	}
 	check("", "0 11 0")
@@ -90,7 +90,7 @@ func TestCopiedBuckets(t *testing.T) {
 	b.doLine("DEL list")
 	b.doLine("RPUSH list client")
 	b.doLine("SADD part member-1 client")
-	httpRequest(t, "PUT", "/kv/"+to+"/part", "application/x-starling-unfinished-copy", "")
+	httpRequest(t, "PUT", "/v1/kv/"+to+"/part", "application/x-starling-unfinished-copy", "")
 	if got := copyBucket(t, from, to, "&missing=true"); got != "2 10 0" || b.doLine("LRANGE list 0 -1") != `["client"]` {
 		t.Errorf("missing keys: %s", got)
 	}
@@ -106,8 +106,8 @@ func TestCopiedBuckets(t *testing.T) {
 		t.Errorf("with a large key: %s", got)
 	}
 	expectSameReplies(t, a, b, "LLEN huge", "LINDEX huge 0", "LINDEX huge 7000", "LINDEX huge -1", "LRANGE list 0 -1", "SMEMBERS part")
-	httpRequest(t, "PUT", "/buckets/flat", "", `{"policy": "lww"}`)
-	if _, got := httpRequest(t, "POST", "/copy/flat?from="+from, "", ""); strings.Count(got, "starling bucket set flat --home") != 4 {
+	httpRequest(t, "PUT", "/v1/buckets/flat", "", `{"policy": "lww"}`)
+	if _, got := httpRequest(t, "POST", "/v1/copy/flat?from="+from, "", ""); strings.Count(got, "starling bucket set flat --home") != 4 {
 		t.Errorf("copying lists to a bucket without homes: %s", got)
 	}
 }

@@ -123,7 +123,7 @@ func TestDBSizeMatchesListing(t *testing.T) {
 	for _, line := range []string{"SADD reused b", "SADD unused b", "SREM unused b", "EXPIRE list 1000"} {
 		c.doLine(line)
 	}
-	httpRequest(t, "POST", "/hash/redis-11~one/text", "", `{"set": {"second": "type"}}`)
+	httpRequest(t, "POST", "/v1/hash/redis-11~one/text", "", `{"set": {"second": "type"}}`)
 	c.expect(t, "KEYS *", `["list" "reused" "stream" "text"]`)
 	c.expect(t, "DBSIZE", "4")
 	c.expect(t, "FLUSHDB", "OK")

@@ -105,20 +105,20 @@ func TestHalfOfLargeSortedSetIsNotRemoved(t *testing.T) {
 // A step can neither remove the set item by item, nor write the value again, whose context clients may hold.
 func TestHTTPRefusesDeleteOfSeveralSteps(t *testing.T) {
 	skipUnlessSlow(t)
-	httpRequest(t, http.MethodPut, "/buckets/crowded", "", `{"home": true}`)
-	httpRequest(t, http.MethodPut, "/kv/crowded/k", "", "value")
+	httpRequest(t, http.MethodPut, "/v1/buckets/crowded", "", `{"home": true}`)
+	httpRequest(t, http.MethodPut, "/v1/kv/crowded/k", "", "value")
 	members := make([]string, 200)
 	for from := 0; from < largeKeyMembers; from += len(members) {
 		for i := range members {
 			members[i] = longMember(from + i)
 		}
-		httpRequest(t, http.MethodPost, "/set/crowded/k", "", `{"add": ["`+strings.Join(members, `","`)+`"]}`)
+		httpRequest(t, http.MethodPost, "/v1/set/crowded/k", "", `{"add": ["`+strings.Join(members, `","`)+`"]}`)
 	}
-	status, reply := httpRequest(t, http.MethodDelete, "/set/crowded/k", "", "")
+	status, reply := httpRequest(t, http.MethodDelete, "/v1/set/crowded/k", "", "")
 	if status != http.StatusRequestEntityTooLarge || !strings.Contains(reply, "not_applied") || !strings.Contains(reply, "in parts") {
 		t.Errorf("got %d %s, want a refusal with the remedy", status, reply)
 	}
-	if _, reply := httpRequest(t, http.MethodGet, "/set/crowded/k?limit=1", "", ""); !strings.Contains(reply, longMember(0)) {
+	if _, reply := httpRequest(t, http.MethodGet, "/v1/set/crowded/k?limit=1", "", ""); !strings.Contains(reply, longMember(0)) {
 		t.Errorf("the first member is gone: %.200s", reply)
 	}
 }
@@ -126,11 +126,11 @@ func TestHTTPRefusesDeleteOfSeveralSteps(t *testing.T) {
 func TestHTTPDeletesLargeCollectionInOneStep(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	c := fillSortedSet(t, "mixed", largeKeyMembers)
-	httpRequest(t, http.MethodPost, "/hash/redis-8~one/mixed", "", `{"set": {"name": "Ann"}}`)
-	httpRequest(t, http.MethodPost, "/counter/redis-8~one/mixed", "", `{"add": 7}`)
+	httpRequest(t, http.MethodPost, "/v1/hash/redis-8~one/mixed", "", `{"set": {"name": "Ann"}}`)
+	httpRequest(t, http.MethodPost, "/v1/counter/redis-8~one/mixed", "", `{"add": 7}`)
 	c.expect(t, "EXPIREAT mixed 9000000000", "1")
 	expectOneStep(t, "mixed", largeKeyMembers, 0, func() {
-		if _, reply := httpRequest(t, http.MethodDelete, "/zset/redis-8~one/mixed", "", ""); !strings.Contains(reply, `"removed":9000`) {
+		if _, reply := httpRequest(t, http.MethodDelete, "/v1/zset/redis-8~one/mixed", "", ""); !strings.Contains(reply, `"removed":9000`) {
 			t.Error(reply)
 		}
 	})
@@ -153,7 +153,7 @@ func TestHTTPReadsOneVersion(t *testing.T) {
 		c.do("EVAL", swap, "1", "paged", "az"[i%2:][:1], "za"[i%2:][:1])
 	}, func() {
 		for i := range 200 {
-			target := "/zset/redis-8~one/paged?by=" + []string{"name", "score"}[i%2]
+			target := "/v1/zset/redis-8~one/paged?by=" + []string{"name", "score"}[i%2]
 			if _, reply := httpRequest(t, http.MethodGet, target, "", ""); strings.Count(reply, `"score":1`) != 1 {
 				t.Fatalf("%s: %s, want one member", target, reply)
 			}
@@ -285,16 +285,16 @@ func TestStoppedScriptInTransactionWritesNothing(t *testing.T) {
 
 func TestHTTPDeletesCounterThatOutlivedItsSibling(t *testing.T) {
 	trials.SkipUnlessSlow(t)
-	httpRequest(t, http.MethodPut, "/buckets/outlived", "", `{"home": true}`)
+	httpRequest(t, http.MethodPut, "/v1/buckets/outlived", "", `{"home": true}`)
 	for value, want := range map[string]int{"10": http.StatusNotFound, "text": http.StatusOK} {
 		getStatus := func() int {
-			status, _ := httpRequest(t, http.MethodGet, "/kv/outlived/"+value+"?exact=true", "", "")
+			status, _ := httpRequest(t, http.MethodGet, "/v1/kv/outlived/"+value+"?exact=true", "", "")
 			return status
 		}
-		httpRequest(t, http.MethodPut, "/kv/outlived/"+value, "", value)
-		httpRequest(t, http.MethodPut, "/kv/outlived/"+value+"?ttl=1s", "", "50")
+		httpRequest(t, http.MethodPut, "/v1/kv/outlived/"+value, "", value)
+		httpRequest(t, http.MethodPut, "/v1/kv/outlived/"+value+"?ttl=1s", "", "50")
 		waitUntil(t, func() bool { return getStatus() == http.StatusOK })
-		if httpRequest(t, http.MethodDelete, "/counter/outlived/"+value, "", ""); getStatus() != want {
+		if httpRequest(t, http.MethodDelete, "/v1/counter/outlived/"+value, "", ""); getStatus() != want {
 			t.Errorf("after the delete, the value %q has the status %d, want %d", value, getStatus(), want)
 		}
 	}

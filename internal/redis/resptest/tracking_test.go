@@ -73,7 +73,7 @@ func TestEveryChangeInvalidates(t *testing.T) {
 func TestHTTPWriteInvalidates(t *testing.T) {
 	c := connectTracking(t)
 	c.cacheKey(t, t.Name())
-	httpRequest(t, http.MethodPut, "/kv/redis-0~one/"+t.Name(), "", "milk")
+	httpRequest(t, http.MethodPut, "/v1/kv/redis-0~one/"+t.Name(), "", "milk")
 	c.expectInvalidation(t, "PUT", t.Name())
 }
 

@@ -56,7 +56,7 @@ func (c *conn) expectTransaction(t *testing.T, commands, want string) {
 }
 
 func TestTransactionNeverRunsInPieces(t *testing.T) {
-	httpRequest(t, http.MethodPut, "/buckets/redis-3~one", "", `{"policy": "lww", "home": true, "max_value": 100}`)
+	httpRequest(t, http.MethodPut, "/v1/buckets/redis-3~one", "", `{"policy": "lww", "home": true, "max_value": 100}`)
 	c := connect(t)
 	c.doLine("SELECT 3")
 	for _, rest := range []string{"SELECT 1; SET other 1", "SCAN 7", "FLUSHALL", "SET other " + strings.Repeat("v", 200)} {

@@ -171,7 +171,7 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 // parseProperties parses and validates the body of PUT /buckets/{bucket}. An empty body selects all defaults.
 func (s *Service) parseProperties(x *httpd.Exchange, name string, body []byte) (c bucket.Change, err error) {
 	var in schema.Bucket
-	if err := x.DecodeJSON(body, &in); len(bytes.TrimSpace(body)) > 0 && err != nil {
+	if err := parse.JSON(body, &in); len(bytes.TrimSpace(body)) > 0 && err != nil {
 		return c, httpd.BadRequest(fmt.Sprintf("invalid bucket properties: %v: send a JSON object with any of policy, n, r, w, ttl, max_value, "+
 			`max_siblings, quota, home, home_zone, replicas_only and reap_after, such as {"n": 5, "ttl": "36h"}`, parse.DescribeJSONError(err)))
 	}

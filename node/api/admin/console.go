@@ -44,7 +44,7 @@ var errNoDev = &httpd.Error{
 
 // getDevStatus responds with the node processes of the development cluster.
 func (s *Service) getDevStatus(x *httpd.Exchange) error {
-	if _, err := parse.Query[struct{}](x.Query, nil); err != nil && x.IsV1 {
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
 	return s.callDevCluster(x, devcontrol.OpStatus, "", 0)
@@ -52,7 +52,7 @@ func (s *Service) getDevStatus(x *httpd.Exchange) error {
 
 // controlDevNode causes or ends a fault in the development cluster, as in /dev/kill/n2 or /dev/partition/n1,n2.
 func (s *Service) controlDevNode(x *httpd.Exchange) error {
-	if _, err := parse.Query[struct{}](x.Query, nil); err != nil && x.IsV1 {
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
 	op, name, _ := strings.Cut(string(x.Path), "/")
@@ -62,7 +62,7 @@ func (s *Service) controlDevNode(x *httpd.Exchange) error {
 	// The development cluster's control socket has more operations, but they are not offered over HTTP,
 	// because only the user who started the cluster may use them.
 	default:
-		return httpd.BadRequest(fmt.Sprintf("unknown operation in %q: use /dev/heal, or /dev/{operation}/{name} with "+
+		return httpd.BadRequest(fmt.Sprintf("unknown operation in %q: use /v1/dev/heal, or /v1/dev/{operation}/{name} with "+
 			"partition, slow, wipe, kill, pause, resume or restart", x.Path))
 	}
 }

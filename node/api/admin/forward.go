@@ -34,11 +34,11 @@ var forwardedHeaders = []string{
 func (s *Service) forwardRequest(x *httpd.Exchange) error {
 	name, path := x.SplitForwardPath()
 	if len(name) == 0 || s.Reach == nil {
-		return httpd.BadRequest("cannot forward this request: use /node/{name}/{path}, such as /node/n2/repairs")
+		return httpd.BadRequest("cannot forward this request: use /v1/node/{name}/{path}, such as /v1/node/n2/repairs")
 	}
 	// Refuse to forward a request twice, because each hop would hold a connection to the next.
-	if route, _ := parse.CutVersion(path); bytes.HasPrefix(route, []byte(httpd.ForwardPath)) {
-		return httpd.BadRequest("a request can be forwarded only once: use /node/{name}/{path}")
+	if bytes.HasPrefix(path, []byte(httpd.ForwardPath)) {
+		return httpd.BadRequest("a request can be forwarded only once: use /v1/node/{name}/{path}")
 	}
 	var body []byte
 	if x.Header.IsPut() {
@@ -84,7 +84,7 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 
 // formatForwardedHead returns the request line and the headers that the other node receives.
 func formatForwardedHead(x *httpd.Exchange, path []byte, bodyLength int) []byte {
-	request := fmt.Appendf(nil, "%s %s%s", x.Method(), chooseVersion(x, path), path)
+	request := fmt.Appendf(nil, "%s %s%s", x.Method(), parse.V1, path)
 	if len(x.Query) > 0 {
 		request = append(append(request, '?'), x.Query...)
 	}
@@ -101,14 +101,6 @@ func formatForwardedHead(x *httpd.Exchange, path []byte, bodyLength int) []byte 
 		request = fmt.Appendf(request, "Content-Length: %d\r\n", bodyLength)
 	}
 	return append(request, "\r\n"...)
-}
-
-// chooseVersion returns the prefix that a forwarded path needs to keep the request's version.
-func chooseVersion(x *httpd.Exchange, path []byte) string {
-	if _, hasVersion := parse.CutVersion(path); x.IsV1 && !hasVersion {
-		return parse.V1
-	}
-	return ""
 }
 
 func unreachableError(name string, err error) error {

@@ -47,7 +47,7 @@ type RepairScope struct {
 
 // getRepairs responds with this node's repair state.
 func (s *Service) getRepairs(x *httpd.Exchange) error {
-	if _, err := parse.Query[struct{}](x.Query, nil); err != nil && x.IsV1 {
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
 	x.RespondJSON(fasthttp.StatusOK, s.Repairs.Repairs())

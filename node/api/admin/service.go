@@ -73,9 +73,9 @@ func (s *Service) Routes() []*httpd.Route {
 // sharedRoutes returns the routes that are served on the data port as well as on the admin port.
 func (s *Service) sharedRoutes() []*httpd.Route {
 	return []*httpd.Route{
-		httpd.NewRoute("/livez", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.serveLivez),
-		httpd.NewRoute("/readyz", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.serveReadyz),
-		httpd.NewRoute("/ok-to-stop", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.serveOKToStop),
+		httpd.NewRoute("/livez", httpd.AllPorts, httpd.ScopeCluster).WithOptionalPrefix().Get(access.None, s.serveLivez),
+		httpd.NewRoute("/readyz", httpd.AllPorts, httpd.ScopeCluster).WithOptionalPrefix().Get(access.None, s.serveReadyz),
+		httpd.NewRoute("/ok-to-stop", httpd.AllPorts, httpd.ScopeCluster).WithOptionalPrefix().Get(access.None, s.serveOKToStop),
 		httpd.NewRoute("/cluster", httpd.AllPorts, httpd.ScopeCluster).Get(access.Any, s.getCluster),
 		// Any role may call this route, because the handler omits the buckets that the client may not read.
 		httpd.NewRoute("/buckets", httpd.AllPorts, httpd.ScopeCluster).Get(access.Any, s.listBuckets),
@@ -102,7 +102,7 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 			Get(access.Admin, s.serveCompaction).
 			Post(access.Admin, s.serveCompaction),
 		httpd.NewRoute("/secrets", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getSecrets),
-		httpd.NewRoute("/metrics", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.serveMetrics),
+		httpd.NewRoute("/metrics", httpd.AdminPort, httpd.ScopeCluster).WithOptionalPrefix().Get(access.Metrics, s.serveMetrics),
 		httpd.NewRoute("/replica", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.dumpPartitions),
 		httpd.NewRoute("/replica/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Admin, s.getReplica),
 		httpd.NewRoute("/explain/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Read, s.explainKey),
@@ -132,7 +132,7 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 			Get(access.Any, s.forwardRequest).
 			Post(access.Any, s.forwardRequest).
 			Put(access.Any, s.forwardRequest),
-		httpd.NewRoute("/debug/pprof/", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.serveProfile),
+		httpd.NewRoute("/debug/pprof/", httpd.AdminPort, httpd.ScopeCluster).WithOptionalPrefix().Get(access.Admin, s.serveProfile),
 		httpd.NewRoute("/nodes", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.getNodes),
 		httpd.NewRoute("/history", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.getHistory),
 		httpd.NewRoute("/whatif/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Read, s.getBucketWhatIf),
@@ -153,8 +153,8 @@ func (s *Service) adminPortRoutes() []*httpd.Route {
 		httpd.NewRoute("/dev/slow/", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.slowDevNodes),
 		httpd.NewRoute("/dev/", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.controlDevNode),
 		// The console's files contain no cluster data. The page fetches that from the routes above, with its user's token.
-		httpd.NewRoute("/", httpd.AdminPort, httpd.ScopeCluster).Get(access.None, s.serveConsole),
-		httpd.NewRoute(console.Path, httpd.AdminPort, httpd.ScopeCluster).Get(access.None, s.serveConsole),
+		httpd.NewRoute("/", httpd.AdminPort, httpd.ScopeCluster).WithOptionalPrefix().Get(access.None, s.serveConsole),
+		httpd.NewRoute(console.Path, httpd.AdminPort, httpd.ScopeCluster).WithOptionalPrefix().Get(access.None, s.serveConsole),
 	}
 }
 
@@ -192,7 +192,7 @@ func readObject(x *httpd.Exchange, into any, example string) error {
 	if err != nil {
 		return err
 	}
-	if err := x.DecodeJSON(body, into); err != nil {
+	if err := parse.JSON(body, into); err != nil {
 		return httpd.BadRequest(fmt.Sprintf("invalid request body: %s; send JSON such as %s", parse.DescribeJSONError(err), example))
 	}
 	return nil

@@ -216,7 +216,7 @@ func (s *Service) restoreAccess(x *httpd.Exchange) error {
 	}
 	var in schema.AccessBackup
 	var saved access.Table
-	if err = x.DecodeJSON(body, &in); err == nil {
+	if err = parse.JSON(body, &in); err == nil {
 		saved, err = access.Decode(in.Table)
 	}
 	if err != nil {

@@ -61,7 +61,7 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 	if err = cmp.Or(err, x.RefuseKeyHeaders(schema.HeaderWriteID, schema.HeaderAttempt, schema.HeaderSession)); err != nil {
 		return err
 	}
-	c := call{ctx: x.Context(), params: params, isV1: x.IsV1, keyring: s.Keyring(), visitor: *x.Visitor(), remoteAddr: x.RemoteAddr()}
+	c := call{ctx: x.Context(), params: params, keyring: s.Keyring(), visitor: *x.Visitor(), remoteAddr: x.RemoteAddr()}
 	if c.requestHeaders, err = parseHeaders(&x.Header, true); err != nil {
 		return err
 	}
@@ -81,11 +81,8 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 		return httpd.BadRequest(fmt.Sprintf("a batch must have 1 to %d requests, not %d: send JSON such as %s", maxBatch, n, batchExample))
 	case batch.Atomic:
 		return s.serveAtomicBatch(&c, batch.Requests, budget)
-	case !c.writeID.IsZero() && x.IsV1:
-		return httpd.BadRequest(schema.HeaderWriteID + ` applies only to an atomic batch: give each write its own "write_id"`)
 	case !c.writeID.IsZero():
-		// Some clients send an ID with every POST. If the writes shared it, two on one key would count as one.
-		c.writeID, c.firstAttempt = kv.WriteID{}, false
+		return httpd.BadRequest(schema.HeaderWriteID + ` applies only to an atomic batch: give each write its own "write_id"`)
 	}
 	return budget.respondResults(s.runBatch(&c, batch.Requests, budget))
 }
@@ -93,16 +90,16 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 // readBatch reads the requests of a batch. It decodes them one by one only if some are invalid.
 func (s *Service) readBatch(x *httpd.Exchange, c *call) (batch parse.Batch[batchRequest], err error) {
 	body, err := s.readJSONBody(x, c)
-	if err != nil || x.DecodeJSON(body, &batch) == nil {
+	if err != nil || parse.JSON(body, &batch) == nil {
 		return batch, err
 	}
 	var raw parse.Batch[json.RawMessage]
-	if err := decodeBody(x, body, &raw, batchExample); err != nil {
+	if err := decodeBody(body, &raw, batchExample); err != nil {
 		return batch, err
 	}
 	batch.Atomic, batch.Requests = raw.Atomic, make([]batchRequest, len(raw.Requests))
 	for i := range batch.Requests {
-		batch.Requests[i].decodeErr = x.DecodeJSON(raw.Requests[i], &batch.Requests[i].BatchRequest)
+		batch.Requests[i].decodeErr = parse.JSON(raw.Requests[i], &batch.Requests[i].BatchRequest)
 	}
 	return batch, nil
 }
@@ -194,7 +191,7 @@ func (s *Service) prepareBatchRequest(c *call, r *batchRequest) error {
 	s.keepStricterQuorums(c.visitor.Limits(), c.key.Bucket, &c.params.Options)
 	if r.TTL != nil && r.TTL.Duration == 0 {
 		if b, _ := s.Buckets().Get(c.key.Bucket); b.TTL != 0 {
-			return httpd.BadRequest(`"ttl": "never" cannot override the bucket's default TTL: remove the expiry afterwards with POST /expire`)
+			return httpd.BadRequest(`"ttl": "never" cannot override the bucket's default TTL: remove the expiry afterwards with POST /v1/expire`)
 		}
 	}
 	if hotkeys.ShouldSample() {
@@ -219,9 +216,6 @@ func (s *Service) authorizeBatchRequest(c *call, r *batchRequest) error {
 
 // parseBatchRequest copies the fields of one request of a batch into the call.
 func (c *call) parseBatchRequest(r *batchRequest) (err error) {
-	if r.Get != "" && !c.isV1 { // the unprefixed route ignores these fields in a read
-		r.Overwrite, r.WriteID = false, ""
-	}
 	if _, c.key, err = r.ParseOperation(); err != nil {
 		return err
 	}
@@ -293,22 +287,14 @@ func (r *batchBudget) respondResults(results []batchResult) error {
 	}
 	x.Attempted = true
 	return r.respondJSON(len(results), func(w *jsonWriter) {
-		w.writeArray(`{"answers":`, len(results), func(i int) { w.writeResult(&results[i], x.IsV1) })
+		w.writeArray(`{"answers":`, len(results), func(i int) { w.writeResult(&results[i]) })
 		w.writeRaw("}\n")
 	})
 }
 
-// writeResult writes one result of a batch. On the unprefixed route, its shape depends on the number of values.
-func (w *jsonWriter) writeResult(r *batchResult, isV1 bool) {
-	switch w.writeFields("{", r); {
-	case len(r.values) == 0:
-	case isV1:
+func (w *jsonWriter) writeResult(r *batchResult) {
+	if w.writeFields("{", r); len(r.values) > 0 {
 		w.writeValues(r.values, true)
-	case len(r.values) == 1:
-		w.writeFields(",", describeValue(r.values[0].Value))
-		w.writeText(`,"value":`, r.values[0].Data)
-	default:
-		w.writeArray(`,"siblings":`, len(r.values), func(i int) { w.writeText("", r.values[i].Data) })
 	}
 	w.writeRaw("}")
 }

@@ -51,7 +51,7 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 		return c.notFoundError(result)
 	}
 	s.respondRead(x, &c, result, len(result.Values) > 1)
-	if len(result.Values) > 1 && !prefersJSON(c.accept) && !c.isNotModified(result, true) {
+	if len(result.Values) > 1 && !prefersJSON(c.accept) {
 		x.AddHeader(schema.HeaderAdvice, siblingsAdvice)
 	}
 	if x.DiscardOversizedHead() {
@@ -111,12 +111,9 @@ func WallExpiry(clock *kv.Clock, expiry int64) int64 { return min(clock.DayOf(ex
 
 // checkIfMatch returns a precondition error if a read has an If-Match header that the result does not match.
 //
-// Conditions apply only to responses with status 200 (RFC 9110, section 13.2.1). The unprefixed routes also apply them to
-// siblings and to a missing key.
+// Conditions apply only to responses with status 200 (RFC 9110, section 13.2.1).
 func (c *call) checkIfMatch(result coordinator.GetResult) error {
-	n := len(result.Values)
-	applies := n == 1 || !c.isV1
-	if !c.ifMatch.given || !applies || c.ifMatch.matchesTag(result.ETag, n > 0) {
+	if !c.ifMatch.given || len(result.Values) != 1 || c.ifMatch.matchesTag(result.ETag, true) {
 		return nil
 	}
 	return c.ifMatch.explainWeakTag(&kv.Error{
@@ -138,7 +135,7 @@ func (c *call) checkUnmodified(values []coordinator.Value) error {
 
 // isNotModified reports whether a read of a key that has values gets status 304.
 func (c *call) isNotModified(result coordinator.GetResult, multipart bool) bool {
-	return (len(result.Values) == 1 || !c.isV1) && c.ifNoneMatch.matchesForm(result.ETag, multipart)
+	return len(result.Values) == 1 && c.ifNoneMatch.matchesForm(result.ETag, multipart)
 }
 
 // findLastToExpire returns the value that outlives the others.

@@ -40,7 +40,7 @@ func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string)
 	if err != nil {
 		return err
 	}
-	return decodeBody(x, body, into, example)
+	return decodeBody(body, into, example)
 }
 
 // readJSONBody reads the request body, and checks that it is safe to decode.
@@ -62,8 +62,8 @@ func (s *Service) readJSONBody(x *httpd.Exchange, c *call) ([]byte, error) {
 	return body, nil
 }
 
-func decodeBody(x *httpd.Exchange, body []byte, into any, example string) error {
-	if err := x.DecodeJSON(body, into); err != nil {
+func decodeBody(body []byte, into any, example string) error {
+	if err := parse.JSON(body, into); err != nil {
 		return httpd.BadRequest(fmt.Sprintf("invalid request body: %s; send JSON such as %s", parse.DescribeJSONError(err), example))
 	}
 	return nil

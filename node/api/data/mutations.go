@@ -106,7 +106,7 @@ func (s *Service) updateCounter(x *httpd.Exchange) error {
 	return respondItems(x, counterJSON{value})
 }
 
-// typeNumber is the content type of a number that is stored or returned as text.
+// typeNumber is the content type of a number that is stored as text.
 const typeNumber = "text/plain; charset=utf-8"
 
 type counterJSON struct {

@@ -96,7 +96,7 @@ func (s *Service) deleteKey(x *httpd.Exchange) error {
 	if c.params.ttl != 0 {
 		return httpd.BadRequest("parameter ttl: a delete cannot have a ttl: remove it, or PUT a value with a ttl")
 	}
-	if len(c.meta) > 0 && x.IsV1 {
+	if len(c.meta) > 0 {
 		return httpd.BadRequest("a delete stores no metadata and no Content-Encoding: remove these headers")
 	}
 	if c.params.items {

@@ -225,18 +225,6 @@ func existingItems(result coordinator.QueryResult) (items []coordinator.Entry, n
 	return page.Items, next
 }
 
-// singleItem returns the item if the request names exactly one, or a not-found error if that item does not
-// exist. For other requests it returns nil, and so it does under /v1, where the response is always a page.
-func (c *call) singleItem(x *httpd.Exchange, result coordinator.QueryResult) (item *coordinator.Entry, err error) {
-	if x.IsV1 || len(c.params.itemSelection().names) != 1 {
-		return nil, nil //nolint:nilnil // none was named alone
-	}
-	if !result.Items[0].Exists {
-		return nil, &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf("there is no item %.100q under the key", result.Items[0].Name)}
-	}
-	return &result.Items[0], nil
-}
-
 // itemsJSON is one page of the items of a set, hash or sorted set.
 type itemsJSON struct {
 	Items any           `json:"items"`
@@ -256,9 +244,6 @@ func (s *Service) getSet(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	if _, err := c.singleItem(x, result); err != nil {
-		return err
-	}
 	items, next := existingItems(result)
 	names := make([]jsontext.Text, len(items))
 	for i := range items {
@@ -267,8 +252,7 @@ func (s *Service) getSet(x *httpd.Exchange) error {
 	return respondItems(x, itemsJSON{names, next})
 }
 
-// getHash handles GET /hash/{bucket}/{key}. If an unprefixed request names exactly one field, the response is the
-// field's raw value.
+// getHash handles GET /hash/{bucket}/{key}.
 func (s *Service) getHash(x *httpd.Exchange) error {
 	c, err := s.newItemQueryCall(x, hashParams)
 	if err != nil {
@@ -281,9 +265,6 @@ func (s *Service) getHash(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	if field, err := c.singleItem(x, result); err != nil || field != nil {
-		return respondItem(x, typeOctetStream, field, err)
-	}
 	items, next := existingItems(result)
 	fields := make(map[string]jsontext.Text, len(items))
 	for i := range items {
@@ -292,23 +273,13 @@ func (s *Service) getHash(x *httpd.Exchange) error {
 	return respondItems(x, itemsJSON{fields, next})
 }
 
-// respondItem responds with the raw value of one collection item. If err is not nil, it returns err instead
-// of responding.
-func respondItem(x *httpd.Exchange, contentType string, item *coordinator.Entry, err error) error {
-	if err == nil {
-		x.RespondBytes(fasthttp.StatusOK, contentType, item.Data)
-	}
-	return err
-}
-
 // memberJSON is a member of a sorted set with its score.
 type memberJSON struct {
 	Item  jsontext.Text `json:"item"`
 	Score kv.Number     `json:"score"`
 }
 
-// getZSet handles GET /zset/{bucket}/{key}. If an unprefixed request names exactly one member, the response is the
-// member's score as text.
+// getZSet handles GET /zset/{bucket}/{key}.
 func (s *Service) getZSet(x *httpd.Exchange) error {
 	c, err := s.newItemQueryCall(x, zsetParams)
 	if err != nil {
@@ -323,9 +294,6 @@ func (s *Service) getZSet(x *httpd.Exchange) error {
 	result, err := s.queryItems(x, &c, kv.ItemZSet)
 	if err != nil {
 		return err
-	}
-	if member, err := c.singleItem(x, result); err != nil || member != nil {
-		return respondItem(x, typeNumber, member, err)
 	}
 	items, next := existingItems(result)
 	members := make([]memberJSON, len(items))

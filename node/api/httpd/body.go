@@ -10,7 +10,6 @@ import (
 
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/internal/bufpool"
 )
 
@@ -165,14 +164,6 @@ func readError(err error) error {
 		return errHangup
 	}
 	return framingError("the chunked body is malformed: " + err.Error())
-}
-
-// DecodeJSON decodes a request body, or a part of one, as strictly as the request's version requires.
-func (x *Exchange) DecodeJSON(body []byte, into any) error {
-	if x.IsV1 {
-		return parse.JSON(body, into)
-	}
-	return parse.LenientJSON(body, into)
 }
 
 // ValueTooLarge returns the error for a value above the node's limit.

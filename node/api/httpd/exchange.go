@@ -32,10 +32,9 @@ type Exchange struct {
 	Began       time.Time
 	recording   recording
 
-	IsV1  bool   // the request path begins with /v1/
 	Route string // path of the route that matched
 	Path  []byte // rest of the request path after the route's path, not decoded
-	Query []byte // query string, not decoded; a "+" in it is always a plus sign
+	Query []byte // query string, not decoded
 
 	// bodyConsumed is true once the body has been read completely, so that the next byte belongs to the next
 	// request.
@@ -103,7 +102,7 @@ func (x *Exchange) release() {
 	x.Header.Reset()
 	x.resetResponse()
 	x.server, x.conn, x.recording = nil, nil, recording{}
-	x.IsV1, x.Route, x.Path, x.Query = false, "", nil, nil
+	x.Route, x.Path, x.Query = "", nil, nil
 	x.requestHead, x.WriteID = requestHead{}, kv.WriteID{}
 	x.bodyConsumed, x.hungUp, x.Attempted, x.isPostWrite, x.AuditDetail = false, false, false, false, ""
 	x.heldBytes, x.reserved = 0, 0

@@ -32,7 +32,7 @@ const (
 )
 
 // A Route serves one path or, if the path ends in a slash and is not "/", all paths with that prefix. Paths
-// are compared byte for byte with the raw request target, after an optional [parse.V1]. Nothing is decoded or
+// are compared byte for byte with the raw request target, after the prefix [parse.V1]. Nothing is decoded or
 // normalized before a route is chosen.
 type Route struct {
 	Path    string
@@ -40,7 +40,8 @@ type Route struct {
 	scope   Scope
 	Methods []Method
 
-	hasKeyHeaders bool // see [Route.WithKeyHeaders]
+	hasKeyHeaders     bool // see [Route.WithKeyHeaders]
+	hasOptionalPrefix bool // see [Route.WithOptionalPrefix]
 }
 
 // A Scope says for which buckets a client must have the role that a route requires.
@@ -85,6 +86,13 @@ const (
 // NewRoute returns a route without methods.
 func NewRoute(path string, ports Port, scope Scope) *Route {
 	return &Route{Path: path, Ports: ports, scope: scope}
+}
+
+// WithOptionalPrefix also serves the route without [parse.V1], and returns r. It is for health checks, metrics, profiles and the
+// console, which other tools expect at their usual paths.
+func (r *Route) WithOptionalPrefix() *Route {
+	r.hasOptionalPrefix = true
+	return r
 }
 
 // Handle adds an HTTP method, with the role that a client needs for it, and returns r.
@@ -182,26 +190,51 @@ const statusHangup = 499
 // NoRouteMessage starts the error message for a path without a route.
 const NoRouteMessage = "nothing is served under this path"
 
+// errNoPrefix is the error for an API route without [parse.V1]. Its status must not be 404, which a client of an earlier release
+// takes for a missing key. Serving the request is no option either: that client expects other responses, and would misread them.
+var errNoPrefix = BadRequest("the path must start with /v1: add that prefix, or upgrade the client library or the starling command")
+
 // routeRequest finds the route for the request and serves it. The returned route is nil if none matches.
 func (s *Server) routeRequest(x *Exchange) (*Route, error) {
 	path, query, err := parse.Target(x.Target())
 	if err != nil {
 		return nil, err
 	}
-	if path, x.IsV1 = parse.CutVersion(path); x.IsV1 {
-		query = parse.EscapeSpaces(query)
-	}
-	for _, r := range s.routes {
-		if r.matchesPath(path, x.conn.port) {
-			x.Route, x.Path, x.Query = r.Path, path[len(r.Path):], query
-			return r, r.serveMethod(s, x)
+	path, hasPrefix := parse.CutVersion(path)
+	if !hasPrefix {
+		if r := s.findRoute(path, AllPorts); r != nil && r.needsPrefix(s, x) {
+			x.isPostWrite = x.Header.IsPost() && r.Ports&DataPort != 0
+			return r, errNoPrefix
 		}
+	}
+	if r := s.findRoute(path, x.conn.port); r != nil {
+		x.Route, x.Path, x.Query = r.Path, path[len(r.Path):], query
+		return r, r.serveMethod(s, x)
 	}
 	if s.refusal != "" {
 		x.isPostWrite = string(x.Method()) == fasthttp.MethodPost
 		return nil, NotReady(s.refusal)
 	}
 	return nil, &Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: NoRouteMessage + ": " + s.suggestRoute(path)}
+}
+
+// findRoute returns the first route that serves the path on one of the ports, or nil.
+func (s *Server) findRoute(path []byte, ports Port) *Route {
+	for _, r := range s.routes {
+		if r.matchesPath(path, ports) {
+			return r
+		}
+	}
+	return nil
+}
+
+// needsPrefix reports whether the route refuses a request whose path lacks [parse.V1].
+func (r *Route) needsPrefix(s *Server, x *Exchange) bool {
+	// A node of release 0.8 omits the prefix when it calls a peer, or forwards a command such as "starling cluster ok-to-stop" from
+	// its own machine. Only the routes for keys had other responses without the prefix, so the rest are safe to serve.
+	isFromPeer := x.conn.forwarded && !r.hasKeyHeaders
+	// A preflight request must succeed, or the browser hides the refusal from the page.
+	return !r.hasOptionalPrefix && !isFromPeer && !s.isPreflight(x)
 }
 
 // suggestRoute tells a client whose path has no route on this port where to find what it probably wants.
@@ -213,7 +246,7 @@ func (s *Server) suggestRoute(path []byte) string {
 	case "/health", "/healthz", "/healthcheck", "/ping", "/ready", "/live":
 		return "use /readyz to check whether the node can serve requests, and /livez to check whether it is running"
 	}
-	if slices.ContainsFunc(s.routes, func(r *Route) bool { return r.matchesPath(path, AdminPort) }) {
+	if s.findRoute(path, AdminPort) != nil {
 		return "this is the client port: send the request to the node's admin port (the setting admin, by default 127.0.0.1:8801)"
 	}
 	return keys
@@ -254,20 +287,20 @@ func (s *Server) forwardsAuthenticatedRoute(x *Exchange) bool {
 		return false
 	}
 	_, path := x.SplitForwardPath()
-	path, _ = parse.CutVersion(path)
 	return slices.ContainsFunc(s.routes, func(r *Route) bool {
 		return r.scope == ScopeAuthenticated && r.matchesPath(path, AdminPort)
 	})
 }
 
-// SplitForwardPath returns the node that a request under [ForwardPath] names, and the path to request there. Both are
-// empty if the path is missing.
+// SplitForwardPath returns the node that a request under [ForwardPath] names, and the path to request there, without
+// [parse.V1]. Both are empty if the path is missing.
 func (x *Exchange) SplitForwardPath() (node, path []byte) {
 	i := bytes.IndexByte(x.Path, '/')
 	if i < 0 {
 		return nil, nil
 	}
-	return x.Path[:i], x.Path[i:]
+	path, _ = parse.CutVersion(x.Path[i:])
+	return x.Path[:i], path
 }
 
 // checkRequest runs the checks that precede the handler: browser protection, authorization, and the absence

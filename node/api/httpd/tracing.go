@@ -80,10 +80,7 @@ func (s *Server) startTrace(x *Exchange) error {
 // redactPath returns the request's path without its key. Operators who have their collector delete the key's own attribute
 // would otherwise still store the key.
 func (x *Exchange) redactPath(bucket string) string {
-	path := x.Route + bucket
-	if x.IsV1 {
-		path = parse.V1 + path
-	}
+	path := parse.V1 + x.Route + bucket
 	if string(x.Path) != bucket {
 		path += "/REDACTED"
 	}

@@ -15,29 +15,6 @@ import (
 // JSON decodes exactly one JSON document. It refuses unknown and repeated fields, so that none is silently
 // ignored.
 func JSON(b []byte, into any) error {
-	return decodeJSON(b, into, func(_, _ []byte) bool { return true })
-}
-
-// LenientJSON is like [JSON], but takes the last value of a repeated name, unless that could drop an operation.
-func LenientJSON(b []byte, into any) error { return decodeJSON(b, into, namesOperation) }
-
-// A nameFilter selects names in JSON objects. The parent is the name under which the object appears, if any. Both
-// include their quotes.
-type nameFilter func(parent, name []byte) bool
-
-// namesOperation reports whether a second use of a name asks for more work, instead of overriding the first.
-func namesOperation(parent, name []byte) bool {
-	switch string(parent) {
-	case `"add"`: // each name is an increment
-		return true
-	case `"set"`, `"meta"`: // the client chooses these names
-		return false
-	}
-	operations := []string{`"add"`, `"remove"`, `"requests"`, `"get"`, `"put"`, `"delete"`, `"check"`, `"if_match"`, `"if_none_match"`}
-	return slices.Contains(operations, string(name))
-}
-
-func decodeJSON(b []byte, into any, mustBeUnique nameFilter) error {
 	d := json.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()
 	if err := d.Decode(into); err != nil {
@@ -46,13 +23,13 @@ func decodeJSON(b []byte, into any, mustBeUnique nameFilter) error {
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
 		return errors.New("unexpected data after the JSON object")
 	}
-	return checkUniqueNames(b, mustBeUnique)
+	return checkUniqueNames(b)
 }
 
-// checkUniqueNames fails if an object in a valid JSON document spells a selected name twice. Package json would keep
+// checkUniqueNames fails if an object in a valid JSON document spells a name twice. Package json would keep
 // only the last value.
-func checkUniqueNames(b []byte, mustBeUnique nameFilter) error {
-	names := make([][]byte, 1, 16) // an empty parent for the document, and then the names in all open objects
+func checkUniqueNames(b []byte) error {
+	names := make([][]byte, 0, 16) // the names in all open objects
 	starts := make([]int, 0, 8)    // for each open object, the index of its first name
 	var lastString []byte
 	for i := 0; i < len(b); i++ {
@@ -68,7 +45,7 @@ func checkUniqueNames(b []byte, mustBeUnique nameFilter) error {
 			first := starts[len(starts)-1]
 			slices.SortFunc(names[first:], bytes.Compare)
 			for j := first + 1; j < len(names); j++ {
-				if bytes.Equal(names[j-1], names[j]) && mustBeUnique(names[first-1], names[j]) {
+				if bytes.Equal(names[j-1], names[j]) {
 					return fmt.Errorf("%.100s is given twice in one object", string(names[j]))
 				}
 			}

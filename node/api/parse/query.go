@@ -61,9 +61,9 @@ func FindParam(query []byte, wanted string) (value string, found bool, err error
 	return "", false, nil
 }
 
-// decodeParam decodes "name=value".
+// decodeParam decodes "name=value", in which "+" is a space.
 func decodeParam(piece string) (name, value string, err error) {
-	name, value, _ = strings.Cut(piece, "=")
+	name, value, _ = strings.Cut(strings.ReplaceAll(piece, "+", " "), "=")
 	if name, err = Unescape(name); err == nil {
 		value, err = Unescape(value)
 	}

@@ -17,7 +17,7 @@ func Target(raw []byte) (path, query []byte, err error) {
 	return path, query, nil
 }
 
-// V1 is the prefix under which every route is also served, with the behavior that standard clients expect.
+// V1 is the prefix of every path of the API.
 const V1 = "/v1"
 
 // CutVersion returns a path without the prefix [V1], and reports whether it had one.
@@ -26,14 +26,6 @@ func CutVersion(path []byte) (rest []byte, isV1 bool) {
 		return path, false
 	}
 	return path[len(V1):], true
-}
-
-// EscapeSpaces converts a query in which "+" is a space to the form that [Query] and the unprefixed routes read.
-func EscapeSpaces(query []byte) []byte {
-	if bytes.IndexByte(query, '+') < 0 {
-		return query
-	}
-	return bytes.ReplaceAll(query, []byte("+"), []byte("%20"))
 }
 
 // Key parses "bucket/key". The key is everything after the first slash, including dots and further slashes.

@@ -118,7 +118,7 @@ func TestResolveAdminEndpoint(t *testing.T) {
 	if o.Err == nil || !strings.Contains(o.Err.Error(), "n2 responds there") || !strings.Contains(o.Err.Error(), "--admin") {
 		t.Errorf("another node answers: %v", o.Err)
 	}
-	if o := base.ResolveAdminEndpoint(t.Context(), schema.Node{Name: "n2", ClientAddr: at(1)}); o.Err != nil || o.URL != f.nodes[1].URL {
+	if o := base.ResolveAdminEndpoint(t.Context(), schema.Node{Name: "n2", ClientAddr: at(1)}); o.Err != nil || o.URL != f.nodes[1].URL+"/v1" {
 		t.Errorf("%+v", o)
 	}
 	if o := base.ResolveAdminEndpoint(t.Context(), schema.Node{Name: "n3"}); base.ExitCode(o.Err) != base.ExitNoResponse {

@@ -20,7 +20,7 @@ func (c *backupCluster) readStored(path string) kvjson.Record {
 	var found struct {
 		Record kvjson.Record `json:"record"`
 	}
-	_, text := clustertest.Send(http.MethodGet, c.configs[0].Admin, "/replica/"+path, "")
+	_, text := clustertest.Send(http.MethodGet, c.configs[0].Admin, "/v1/replica/"+path, "")
 	c.check(json.Unmarshal([]byte(text), &found))
 	return found.Record
 }
@@ -43,7 +43,7 @@ func (c *backupCluster) readValues(path string) (values []string) {
 
 func (c *backupCluster) overwrite(at int, path, value string) {
 	c.t.Helper()
-	status, text := clustertest.Send(http.MethodPut, c.configs[at].Listen, "/kv/"+path+"?overwrite=true&w=all", value)
+	status, text := clustertest.Send(http.MethodPut, c.configs[at].Listen, "/v1/kv/"+path+"?overwrite=true&w=all", value)
 	if status != http.StatusNoContent {
 		c.t.Errorf("overwrite %s: %d %s", path, status, text)
 	}

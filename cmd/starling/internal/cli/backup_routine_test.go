@@ -94,7 +94,7 @@ func TestCommandsOutlastRotation(t *testing.T) {
 	c.awaitOutput(watch, "milk", 1)
 	c.awaitOutput(follower, `"oldest"`, strings.Count(follower.String(), `"oldest"`)+2)
 	address, key, _ := strings.Cut(strings.Fields(console.String())[0], "/#token=")
-	body, err := base.Open(base.WithCaller(t.Context(), base.NewCaller(key)), http.MethodGet, address+"/cluster")
+	body, err := base.Open(base.WithCaller(t.Context(), base.NewCaller(key)), http.MethodGet, address+"/v1/cluster")
 	c.check(err)
 	c.check(body.Close())
 	for _, r := range []*runningCommand{staleFollower, staleWatch} {

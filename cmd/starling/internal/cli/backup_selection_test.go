@@ -89,7 +89,7 @@ func TestRestoreSelection(t *testing.T) {
 	if isPaused() {
 		t.Error("garbage collection is paused after the restores have finished")
 	}
-	response, err := base.Send(t.Context(), http.MethodPut, c.nodes[1].AdminURL()+"/backup/records", strings.NewReader("{}"))
+	response, err := base.Send(t.Context(), http.MethodPut, c.nodes[1].AdminURL()+"/v1/backup/records", strings.NewReader("{}"))
 	c.check(err)
 	c.check(response.Close())
 	if got := []bool{isPaused(), isPaused()}; slices.Contains(got, false) {

@@ -165,7 +165,7 @@ func (c *backupCluster) awaitCollection(path string) {
 	c.t.Helper()
 	for _, n := range c.nodes {
 		c.await(path+" is garbage-collected", func() bool {
-			response, err := base.Send(c.t.Context(), http.MethodGet, n.AdminURL()+"/replica/"+path, nil)
+			response, err := base.Send(c.t.Context(), http.MethodGet, n.AdminURL()+"/v1/replica/"+path, nil)
 			c.check(err)
 			defer response.Close()
 			text, err := io.ReadAll(response)
@@ -441,7 +441,7 @@ func TestBackupContinuesWithinLeaf(t *testing.T) {
 	var items []string
 	for _, n := range c.nodes { // only one node has the snapshot
 		body, err := base.Open(t.Context(), http.MethodGet,
-			n.AdminURL()+"/backup/records?"+url.Values{"partition": {wants}, "after": {schema.FormatAfter(key)}}.Encode())
+			n.AdminURL()+"/v1/backup/records?"+url.Values{"partition": {wants}, "after": {schema.FormatAfter(key)}}.Encode())
 		if err != nil {
 			continue
 		}
@@ -654,7 +654,7 @@ func TestBackupOfLongNames(t *testing.T) {
 func (c *backupCluster) listSet(path string) (members []string) {
 	c.t.Helper()
 	for query := ""; ; {
-		response, err := base.Send(c.t.Context(), http.MethodGet, c.nodes[1].ClientURL()+"/set/"+path+"?limit=1"+query, nil)
+		response, err := base.Send(c.t.Context(), http.MethodGet, c.nodes[1].ClientURL()+"/v1/set/"+path+"?limit=1"+query, nil)
 		c.check(err)
 		var page struct {
 			Items []string      `json:"items"`

@@ -60,7 +60,7 @@ func TestErrors(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(strings.Join(tt.args, " "), func(t *testing.T) {
 			f.setFault(func(_ string, r *http.Request) int {
-				if strings.HasPrefix(r.URL.Path, "/kv/") {
+				if strings.HasPrefix(r.URL.Path, "/v1/kv/") {
 					return tt.fault
 				}
 				return 0

@@ -60,7 +60,7 @@ func TestDiagnosticCommands(t *testing.T) {
 
 	expect("slowlog", 0, "No slow requests. The threshold is 1h0m0s")
 	expect("slowlog --threshold 1ns", 0, `n1 +1ns\nn2 +1ns`)
-	send("PUT", "/kv/carts/%1B%FF", "milk")
+	send("PUT", "/v1/kv/carts/%1B%FF", "milk")
 	expect("slowlog", 0, `n2 .* \w+ n[12] \(.*s\) +n=\d w=.* http PUT /kv/ carts/%1B%FF \(status 204\)`)
 	expect("slowlog --node n1", 0, "No slow requests")
 	expect("slowlog --reset", 0, `n2 +emptied`)
@@ -69,7 +69,7 @@ func TestDiagnosticCommands(t *testing.T) {
 	expect("slowlog --limit 1001", base.ExitUsage, "use 1 to 1000")
 
 	for range 2 { // with one sample per 64 requests, the chance of no sample is below 1e-13
-		send("POST", "/batch?r=1", `{"requests": [`+strings.Repeat(`{"get": "carts/%1Bhot"},`, 999)+`{"get": "carts/%1Bhot"}]}`)
+		send("POST", "/v1/batch?r=1", `{"requests": [`+strings.Repeat(`{"get": "carts/%1Bhot"},`, 999)+`{"get": "carts/%1Bhot"}]}`)
 	}
 	expect("hotkeys --limit 1", 0, `KEY\n[\d.]+ +0 +\d+ +carts/%1Bhot\n$`)
 	expect("hotkeys --node n1", 0, "No recent samples")
@@ -83,7 +83,7 @@ func TestDiagnosticCommands(t *testing.T) {
 	expect("log-level", 0, `n1 +info\nn2 +debug`)
 	expect("log-level loud", base.ExitUsage, "use debug, info, warn or error")
 	expect("log-level --node n9", base.ExitUsage, "no node named")
-	if n := auditLines.FilterField(zap.String("what", "PUT /log-level debug")).Len(); n != 1 {
+	if n := auditLines.FilterField(zap.String("what", "PUT /v1/log-level debug")).Len(); n != 1 {
 		t.Errorf("%d audit lines for the change of the level: %v", n, auditLines.All())
 	}
 

@@ -77,7 +77,7 @@ func (n *exportNode) mustRun(t rapid.TB, stdin string, args ...string) string {
 }
 
 func (n *exportNode) request(t rapid.TB, method, path, body string, headers ...string) (*http.Response, string) {
-	req, err := http.NewRequest(method, n.url+path, strings.NewReader(body))
+	req, err := http.NewRequest(method, n.url+"/v1"+path, strings.NewReader(body))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -297,7 +297,7 @@ func (n *exportNode) testLargeKeys(t *testing.T) {
 		t.Fatalf("%.100s", body)
 	}
 	n.from.LPop(ctx, "list")
-	_, err := base.Open(ctx, "GET", n.url+"/export/redis-8~one?after="+page.Next)
+	_, err := base.Open(ctx, "GET", n.url+"/v1/export/redis-8~one?after="+page.Next)
 	if err == nil || !strings.Contains(err.Error(), "the list changed") {
 		t.Errorf("a list that changes between two pages: %v", err)
 	}
@@ -391,7 +391,7 @@ func TestExportOneKey(t *testing.T) {
 		}
 	}
 	for _, query := range []string{"key=t", "type=list", "key=&type=list", "key=t&type=queue"} {
-		response, err := n.http.Get(n.url + "/export/redis-8~one?" + query)
+		response, err := n.http.Get(n.url + "/v1/export/redis-8~one?" + query)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -448,7 +448,7 @@ func (n *exportNode) testImportedCounters(t *testing.T) {
 		var clients sync.WaitGroup
 		for range 4 {
 			clients.Go(func() {
-				response, err := n.http.Post(n.url+"/counter/"+bucket+"/k", "application/json", strings.NewReader(`{"add":1}`))
+				response, err := n.http.Post(n.url+"/v1/counter/"+bucket+"/k", "application/json", strings.NewReader(`{"add":1}`))
 				if err != nil {
 					t.Error(err)
 					return

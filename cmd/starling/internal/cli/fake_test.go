@@ -78,11 +78,16 @@ func newFakeCluster(t *testing.T, nodes int) *fakeCluster {
 }
 
 func (f *fakeCluster) serve(name string, w http.ResponseWriter, r *http.Request) {
-	if other, path, found := strings.Cut(strings.TrimPrefix(r.URL.Path, "/node/n"), "/"); found && strings.HasPrefix(r.URL.Path, "/node/") {
-		f.forward(w, r, other, "/"+path)
+	if rest, isForwarded := strings.CutPrefix(r.URL.Path, "/v1/node/n"); isForwarded {
+		other, path, _ := strings.Cut(rest, "/")
+		f.forward(w, r, other, "/v1/"+path)
 		return
 	}
 	path, _, _ := strings.Cut(r.RequestURI, "?")
+	path, hasPrefix := strings.CutPrefix(path, "/v1")
+	if !hasPrefix && path != "/livez" {
+		f.t.Errorf("%s %s lacks the prefix /v1", r.Method, path)
+	}
 	if strings.HasSuffix(path, "%2Flivez") || path == "/livez" { // the client tests whether a proxy changes paths, or requests the time
 		f.keys.ServeHTTP(w, r)
 		return

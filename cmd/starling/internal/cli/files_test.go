@@ -98,7 +98,7 @@ func TestImportRetries(t *testing.T) {
 	f := newFakeCluster(t, 2)
 	var faults atomic.Int32
 	f.setFault(func(node string, r *http.Request) int {
-		if node == "n1" && strings.HasPrefix(r.URL.Path, "/kv/") && faults.Add(1) <= 3 {
+		if node == "n1" && strings.HasPrefix(r.URL.Path, "/v1/kv/") && faults.Add(1) <= 3 {
 			return http.StatusServiceUnavailable
 		}
 		return 0

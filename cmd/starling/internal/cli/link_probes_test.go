@@ -71,7 +71,7 @@ func (r *featureRow) readFiles(dir string) string {
 func (r *featureRow) readAdminRoutes(c *backupCluster, targets []string) string {
 	var all strings.Builder
 	for _, target := range targets {
-		status, text := clustertest.Send(http.MethodGet, c.configs[0].Admin, target, "")
+		status, text := clustertest.Send(http.MethodGet, c.configs[0].Admin, "/v1"+target, "")
 		if all.WriteString(text); status != http.StatusOK {
 			r.t.Errorf("%s: %d %s", target, status, text)
 		}

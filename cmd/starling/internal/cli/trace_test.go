@@ -47,7 +47,7 @@ func TestTraceFlag(t *testing.T) {
 // A write that has succeeded must not look failed because its trace is lost.
 func TestLostTraceKeepsTheExitCode(t *testing.T) {
 	newFakeCluster(t, 1).setFault(func(_ string, r *http.Request) int {
-		if strings.HasPrefix(r.URL.Path, "/traces/") {
+		if strings.HasPrefix(r.URL.Path, "/v1/traces/") {
 			return http.StatusNotFound
 		}
 		return 0

@@ -85,7 +85,7 @@ func TestImportRefusesKeyThatSpansRequests(t *testing.T) {
 	lines := formatSet(60, 1, 0)
 	file := c.saveExport(lines...)
 	expectOutcome(t, c.try("import", file), base.ExitUsage, "--non-atomic")
-	response, err := http.Post("http://"+c.configs[0].Listen+"/import/b", "", strings.NewReader(lines[1]))
+	response, err := http.Post("http://"+c.configs[0].Listen+"/v1/import/b", "", strings.NewReader(lines[1]))
 	c.check(err)
 	if c.check(response.Body.Close()); response.StatusCode != http.StatusBadRequest {
 		t.Errorf("a later part of a key gets the status %d", response.StatusCode)

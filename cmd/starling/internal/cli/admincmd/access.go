@@ -92,7 +92,7 @@ func sendAccessRequest(ctx context.Context, r base.ClusterFlags, method, path st
 	}
 	var failed error
 	for _, seed := range r.SeedURLs(ctx) {
-		err := sendAccessRequestTo(ctx, method, seed+path, text, into)
+		err := sendAccessRequestTo(ctx, method, seed+"/v1"+path, text, into)
 		if base.ExitCode(err) != base.ExitNoResponse {
 			return base.StripErrorCode(err)
 		}

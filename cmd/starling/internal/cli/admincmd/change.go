@@ -295,7 +295,7 @@ func awaitChange(ctx context.Context, env *base.Env, urls []string, layout uint6
 func fetchClusterFromAny(ctx context.Context, urls []string) (c schema.Cluster, err error) {
 	err = errors.New("no remaining member is known to report the progress: see starling cluster")
 	for _, url := range urls {
-		if err = base.GetJSON(ctx, url+"/cluster", &c); err == nil {
+		if err = base.GetJSON(ctx, url+"/v1/cluster", &c); err == nil {
 			return c, nil
 		}
 	}

@@ -51,11 +51,11 @@ func TestConsoleRequiresItsKey(t *testing.T) {
 	}
 
 	for _, token := range []string{"", "st_ours", d.key + "x"} {
-		if status, body := get("/cluster", token); status != http.StatusUnauthorized || strings.Contains(body, "n1") {
+		if status, body := get("/v1/cluster", token); status != http.StatusUnauthorized || strings.Contains(body, "n1") {
 			t.Errorf("with %q: %d %s", token, status, body)
 		}
 	}
-	if status, body := get("/cluster", d.key); status != http.StatusOK || !strings.Contains(body, `"node":"n1"`) {
+	if status, body := get("/v1/cluster", d.key); status != http.StatusOK || !strings.Contains(body, `"node":"n1"`) {
 		t.Errorf("the page: %d %s", status, body)
 	}
 	if h := last.Load(); h.Get("Authorization") != "Bearer st_ours" || h.Get("Cookie")+h.Get("Origin") != "" || h.Get("If-Match") != "*" {
@@ -69,11 +69,11 @@ func TestConsoleRequiresItsKey(t *testing.T) {
 	}
 
 	nodes[0].Close()
-	if status, body := get("/cluster", d.key); status != http.StatusOK || !strings.Contains(body, `"node":"n2"`) {
+	if status, body := get("/v1/cluster", d.key); status != http.StatusOK || !strings.Contains(body, `"node":"n2"`) {
 		t.Errorf("after n1 stopped: %d %s", status, body)
 	}
 	nodes[1].Close()
-	if status, body := get("/cluster", d.key); status != http.StatusBadGateway || !strings.Contains(body, "does not respond") {
+	if status, body := get("/v1/cluster", d.key); status != http.StatusBadGateway || !strings.Contains(body, "does not respond") {
 		t.Errorf("after all nodes stopped: %d %s", status, body)
 	}
 }

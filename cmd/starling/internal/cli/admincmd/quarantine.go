@@ -90,7 +90,7 @@ func (*quarantineListCmd) Help() string {
                  been garbage-collected. It is either a lost write or a deleted key.
   not owner      The node is not a replica of this key. You must decide.
 
-To see a record's values, request /replica/BUCKET/KEY?values=true from the node's admin port.
+To see a record's values, request /v1/replica/BUCKET/KEY?values=true from the node's admin port.
 Each item of a set, hash or sorted set is a separate record. To see one, add item_kind=KIND
 and item=NAME to that request.
 
@@ -211,7 +211,7 @@ func fetchQuarantinePage(ctx context.Context, o base.AdminEndpoint, after string
 		q.Set("after", after)
 	}
 	// Encode spaces as %20, because the server does not decode a plus sign as a space.
-	err = base.GetJSON(ctx, o.URL+"/quarantine?"+strings.ReplaceAll(q.Encode(), "+", "%20"), &page)
+	err = base.GetJSON(ctx, o.URL+"/quarantine?"+q.Encode(), &page)
 	return page, err
 }
 

@@ -35,7 +35,7 @@ Examples:
 // fetchStandby returns the status from the first endpoint that has one, and that endpoint.
 func fetchStandby(ctx context.Context, flags base.ClusterFlags) (status standby.Status, endpoint string, failed error) {
 	for _, seed := range flags.SeedURLs(ctx) {
-		err := base.GetJSON(ctx, seed+standby.StatusPath, &status)
+		err := base.GetJSON(ctx, seed+"/v1"+standby.StatusPath, &status)
 		if err == nil {
 			return status, seed, nil
 		}
@@ -142,7 +142,7 @@ func (c *standbyPromoteCmd) requestPromotion(
 	if err := base.RequireConfirmation(env, c.Yes, "Promote this standby, which then never follows the primary again?"); err != nil {
 		return nil, err
 	}
-	target := endpoint + standby.PromotePath + "?force=" + strconv.FormatBool(c.Force)
+	target := endpoint + "/v1" + standby.PromotePath + "?force=" + strconv.FormatBool(c.Force)
 	point = new(standby.Point)
 	err = base.CallJSONWithin(ctx, standby.PromoteTimeout+base.RequestTimeout, http.MethodPost, target, point)
 	if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeQuorumUnreached {
@@ -168,7 +168,7 @@ func (c *standbyPromoteCmd) awaitCluster(ctx context.Context, env *base.Env, end
 			_ = body.Close() // only the status matters
 		}
 		var latest standby.Status
-		if base.GetJSON(ctx, endpoint+standby.StatusPath, &latest) != nil {
+		if base.GetJSON(ctx, endpoint+"/v1"+standby.StatusPath, &latest) != nil {
 			continue
 		}
 		pending.noteStates(latest.Nodes)

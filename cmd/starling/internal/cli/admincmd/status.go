@@ -264,7 +264,7 @@ func (c *StatusCmd) printKeyPlacement(ctx context.Context, env *base.Env, cluste
 		return errors.New("the node does not report its admin address: give it with --admin")
 	}
 	key := kv.Key(*c.Key)
-	target := admin + "/explain/" + key.Bucket + "/" + client.Escape(key.Name)
+	target := admin + "/v1/explain/" + key.Bucket + "/" + client.Escape(key.Name)
 	if c.N != 0 {
 		target += "?" + url.Values{"n": {strconv.Itoa(c.N)}}.Encode()
 	}

@@ -22,15 +22,15 @@ type distantCluster struct{ state schema.Cluster }
 
 func (d distantCluster) RoundTrip(r *http.Request) (*http.Response, error) {
 	wait := 3 * time.Second
-	if rest, forwarded := strings.CutPrefix(r.URL.Path, "/node/"); forwarded {
+	if rest, forwarded := strings.CutPrefix(r.URL.Path, "/v1/node/"); forwarded {
 		d.state.Node, _, _ = strings.Cut(rest, "/")
 		wait *= 2
 	}
 	var body any = d.state
 	switch {
-	case r.URL.Path == "/node/n3/repairs":
+	case r.URL.Path == "/v1/node/n3/repairs":
 		wait = time.Hour
-	case r.URL.Path == "/repairs":
+	case r.URL.Path == "/v1/repairs":
 		body = schema.RepairState{UnstableHomes: []int{7}, Machine: &schema.Machine{RoundTrips: map[string]float64{"z0": 0.4}}}
 	case strings.HasSuffix(r.URL.Path, "/repairs"):
 		body = schema.RepairState{}

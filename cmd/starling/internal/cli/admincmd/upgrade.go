@@ -57,6 +57,6 @@ func listensOnAllInterfaces(ctx context.Context, c schema.Cluster, n schema.Node
 	ctx, cancel := context.WithTimeout(base.WithCaller(ctx, base.NewCaller("")), time.Second)
 	defer cancel()
 	var there schema.Cluster
-	err := base.GetJSON(ctx, base.SchemeHTTP+net.JoinHostPort("127.0.0.2", port)+"/cluster", &there)
+	err := base.GetJSON(ctx, base.SchemeHTTP+net.JoinHostPort("127.0.0.2", port)+"/v1/cluster", &there)
 	return err == nil && there.ID == c.ID && there.Node == n.Name
 }

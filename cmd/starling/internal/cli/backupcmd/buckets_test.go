@@ -15,7 +15,7 @@ import (
 func TestRestoreOmitsARefusedHomeZone(t *testing.T) {
 	var created atomic.Pointer[schema.Bucket]
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == "/cluster" {
+		if r.URL.Path == "/v1/cluster" {
 			self := schema.Node{Name: "n1", Member: true, AdminAddr: r.Host}
 			layout := schema.Layout{Partitions: [][]string{{"n1"}}}
 			_ = json.NewEncoder(w).Encode(schema.Cluster{Node: "n1", Nodes: []schema.Node{self}, Layout: &layout})

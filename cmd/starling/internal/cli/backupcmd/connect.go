@@ -60,7 +60,7 @@ func (h httpNetwork) FetchState(ctx context.Context, known schema.Cluster) (sche
 		if err == nil || n.ClientAddr == "" {
 			continue
 		}
-		err = base.GetJSON(ctx, base.URLFor(ctx, n.ClientAddr)+"/cluster", &c)
+		err = base.GetJSON(ctx, base.URLFor(ctx, n.ClientAddr)+"/v1/cluster", &c)
 	}
 	return c, err
 }

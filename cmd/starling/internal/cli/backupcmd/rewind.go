@@ -145,12 +145,10 @@ func (r *rewinder) startJournal(ctx context.Context) error {
 		return nil
 	}
 	o.Journal = rand.Uint32() | 1
-	query := fmt.Sprintf("start_journal=%d&bucket=%s&prefix=%s", o.Journal, escapeParam(o.Only.Bucket), escapeParam(o.Only.Prefix))
+	query := fmt.Sprintf("start_journal=%d&bucket=%s&prefix=%s", o.Journal, url.QueryEscape(o.Only.Bucket), url.QueryEscape(o.Only.Prefix))
 	_, err := r.sendRequest(ctx, query, nil)
 	return err
 }
-
-func escapeParam(value string) string { return strings.ReplaceAll(url.QueryEscape(value), "+", "%20") }
 
 func (r *rewinder) stopJournal(ctx context.Context) {
 	if r.options.Journal == 0 {

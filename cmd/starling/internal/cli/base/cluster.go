@@ -103,7 +103,7 @@ func (r ClusterFlags) FetchCluster(ctx context.Context) (schema.Cluster, error) 
 	var failed error
 	for _, seed := range r.SeedURLs(ctx) {
 		var c schema.Cluster
-		err := GetJSON(ctx, seed+"/cluster", &c)
+		err := GetJSON(ctx, seed+"/v1/cluster", &c)
 		if err == nil {
 			return c, nil
 		}
@@ -203,7 +203,7 @@ func (r ClusterFlags) WithClient(ctx context.Context, fn func(*client.Client) er
 // AdminEndpoint says how to reach the admin port of one node.
 type AdminEndpoint struct {
 	Name string
-	URL  string      // base URL of the admin routes, possibly proxied by another node
+	URL  string      // base URL of the admin routes, including /v1, and possibly proxied by another node
 	Self schema.Node // the node's description of itself
 	Err  error       // why the admin port is unreachable; nil if it is reachable
 }
@@ -318,7 +318,7 @@ func ResolveAdminEndpoint(ctx context.Context, n schema.Node) AdminEndpoint {
 		)}
 	}
 	var own schema.Cluster
-	if err := GetJSON(ctx, URLFor(ctx, n.ClientAddr)+"/cluster", &own); err != nil {
+	if err := GetJSON(ctx, URLFor(ctx, n.ClientAddr)+"/v1/cluster", &own); err != nil {
 		return AdminEndpoint{Name: n.Name, Err: err}
 	}
 	if own.Node != n.Name {
@@ -339,7 +339,7 @@ func FindAnyAdminEndpoint(ctx context.Context, own schema.Cluster) AdminEndpoint
 	if self.AdminAddr == "" {
 		return AdminEndpoint{Name: own.Node, Err: fmt.Errorf("%s does not report its admin address", own.Node)}
 	}
-	o := AdminEndpoint{Name: own.Node, URL: URLFor(ctx, dialAddress(self.AdminAddr, self.ClientAddr))}
+	o := AdminEndpoint{Name: own.Node, URL: URLFor(ctx, dialAddress(self.AdminAddr, self.ClientAddr)) + "/v1"}
 	var there schema.Cluster
 	err := GetJSON(ctx, o.URL+"/cluster", &there)
 	if err == nil && there.ID == own.ID {

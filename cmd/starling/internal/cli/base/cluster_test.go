@@ -17,7 +17,7 @@ import (
 func TestAdminEndpointsThroughProxy(t *testing.T) {
 	members := []schema.Node{{Name: "n1", Member: true, Alive: true}, {Name: "n2", Member: true, Alive: true}}
 	here := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		name, _, passed := strings.Cut(strings.TrimPrefix(r.URL.Path, "/node/"), "/")
+		name, _, passed := strings.Cut(strings.TrimPrefix(r.URL.Path, "/v1/node/"), "/")
 		if !passed || name == "" {
 			name = "n2"
 		}
@@ -29,7 +29,7 @@ func TestAdminEndpointsThroughProxy(t *testing.T) {
 	members[0].AdminAddr = strings.TrimPrefix(here.URL, "http://")
 	asked := schema.Cluster{ID: "c0ffee", Node: "n1", Nodes: members}
 	for i, o := range FindAdminEndpoints(t.Context(), asked, IsMember) {
-		want := []string{here.URL + "/node/n1", here.URL}[i]
+		want := []string{here.URL + "/v1/node/n1", here.URL + "/v1"}[i]
 		if o.Err != nil || o.Name != members[i].Name || o.URL != want {
 			t.Errorf("%s at %s, %v; want it at %s", o.Name, o.URL, o.Err, want)
 		}

@@ -29,7 +29,7 @@ var defaultHTTPClient = &http.Client{Transport: &http.Transport{Proxy: http.Prox
 // chooseTimeout returns the time limit for a request to target. A request that one node forwards to another gets RequestTimeout for
 // each hop, because each opens a connection. Between regions, that takes seconds.
 func chooseTimeout(target string) time.Duration {
-	if u, err := url.Parse(target); err == nil && strings.HasPrefix(u.Path, "/node/") {
+	if u, err := url.Parse(target); err == nil && strings.HasPrefix(u.Path, "/v1/node/") {
 		return 2 * RequestTimeout
 	}
 	return RequestTimeout

@@ -72,7 +72,7 @@ func (c *bucketListCmd) Run(ctx context.Context, env *base.Env) error {
 // fetchUsage returns the list of buckets from the first node that can provide it, or the last node's error.
 func fetchUsage(ctx context.Context, endpoints []string) (list schema.BucketList, err error) {
 	for _, endpoint := range endpoints {
-		if err = base.CallJSONWithin(ctx, usageTimeout, http.MethodGet, endpoint+"/buckets?usage=true", &list); err == nil {
+		if err = base.CallJSONWithin(ctx, usageTimeout, http.MethodGet, endpoint+"/v1/buckets?usage=true", &list); err == nil {
 			break
 		}
 	}

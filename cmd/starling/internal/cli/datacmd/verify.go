@@ -72,7 +72,7 @@ func (c *VerifyCmd) Run(ctx context.Context, env *base.Env) error {
 	results := make([]verifyResult, len(nodes))
 	for i, n := range nodes {
 		// Gossip takes seconds to notice that a node is down, so check the node directly.
-		alive := n.Alive && base.GetJSON(ctx, base.URLFor(ctx, n.ClientAddr)+"/cluster", new(schema.Cluster)) == nil
+		alive := n.Alive && base.GetJSON(ctx, base.URLFor(ctx, n.ClientAddr)+"/v1/cluster", new(schema.Cluster)) == nil
 		results[i] = verifyResult{Node: n.Name, Alive: alive}
 		if !alive {
 			continue

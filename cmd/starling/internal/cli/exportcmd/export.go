@@ -138,10 +138,10 @@ func (c *cluster) call(ctx context.Context, method, path string, body []byte, in
 	return c.retry(ctx, func(url string) error { return c.send(ctx, method, url+path, body, into) })
 }
 
-// retry calls send with the URL of one node after another, until it succeeds or the attempts are used up.
+// retry calls send with the API's base URL on one node after another, until it succeeds or the attempts are used up.
 func (c *cluster) retry(ctx context.Context, send func(url string) error) error {
 	for attempt := 1; ; attempt++ {
-		err := base.SendWithinRate(ctx, func() error { return send(c.urls[c.current]) })
+		err := base.SendWithinRate(ctx, func() error { return send(c.urls[c.current] + "/v1") })
 		if attempt >= c.attempts || base.ExitCode(err) != base.ExitNoResponse && !slices.Contains(retriedCodes, codeOf(err)) {
 			return err
 		}

@@ -147,7 +147,7 @@ func NewProgram(env *base.Env) *lab.Program {
 		},
 		Replicas: func(ctx context.Context, endpoint string) (json.RawMessage, error) {
 			var c schema.Cluster
-			if err := base.GetJSON(ctx, endpoint+"/cluster", &c); err != nil {
+			if err := base.GetJSON(ctx, endpoint+"/v1/cluster", &c); err != nil {
 				return nil, err
 			}
 			report, err := admincmd.CompareReplicas(ctx, env, c.Layout, base.FindAdminEndpoints(ctx, c, base.IsMember))

@@ -40,7 +40,7 @@ func missesPeer(ctx context.Context, observer devcontrol.Status, ready []devcont
 		ctx = base.WithCaller(ctx, base.NewCaller(known.Admins().Token()))
 	}
 	var view schema.Cluster
-	if base.GetJSON(ctx, observer.Client+"/cluster", &view) != nil {
+	if base.GetJSON(ctx, observer.Client+"/v1/cluster", &view) != nil {
 		return false
 	}
 	return slices.ContainsFunc(ready, func(peer devcontrol.Status) bool {
