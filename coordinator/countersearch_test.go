@@ -125,12 +125,12 @@ func (h *counterHistory) replace(at, down int, op func(Item) Op) bool {
 // mutate makes one attempt to apply an operation to each counter.
 func (h *counterHistory) mutate(at int, op func(Item) Op, id kv.WriteID, isFirst bool) (PutResult, error) {
 	n := h.w.nodes[at]
-	m := Mutation{Options: Options{N: 3, R: Quorum, W: Quorum, Timeout: time.Second}, Key: cart, WriteID: id, First: isFirst}
+	m := Mutation{Options: Options{N: 3, R: Quorum, W: Quorum, Timeout: time.Second}, Key: cart, WriteID: id, FirstAttempt: isFirst}
 	for _, item := range searchedItems {
 		m.Ops = append(m.Ops, op(item))
 	}
 	return n.ServeForward(h.w.t.Context(), message.ForwardRequest{
-		Fence: message.Fence{Digest: n.View().Digest()}, Put: m.ToPut(), Fresh: isFirst,
+		Fence: message.Fence{Digest: n.View().Digest()}, Put: m.ToPut(), IsFirstAttempt: isFirst,
 	})
 }
 

@@ -55,7 +55,7 @@ func TestFirstAttemptsSurviveFailover(t *testing.T) {
 	add := func(key kv.Key, item Item) func(*node, kv.WriteID) (int64, error) {
 		return func(n *node, id kv.WriteID) (int64, error) {
 			ops := []Op{{Verb: VerbAdd, Item: item, Amount: one, Whole: true}}
-			done, err := n.Mutate(context.Background(), Mutation{Key: key, WriteID: id, First: !id.IsZero(), Ops: ops})
+			done, err := n.Mutate(context.Background(), Mutation{Key: key, WriteID: id, FirstAttempt: !id.IsZero(), Ops: ops})
 			if err != nil {
 				return 0, err
 			}
@@ -76,7 +76,7 @@ func TestFirstAttemptsSurviveFailover(t *testing.T) {
 			return int64(done.Dot.Actor) + int64(done.Dot.Counter), err
 		}},
 		"script": {cart, func(n *node, id kv.WriteID) (int64, error) {
-			reply, err := n.Coordinator.Run(context.Background(), Procedure{Key: cart, ID: id, First: !id.IsZero(), Body: []byte{1}})
+			reply, err := n.Coordinator.Run(context.Background(), Procedure{Key: cart, ID: id, FirstAttempt: !id.IsZero(), Body: []byte{1}})
 			sum, _ := strconv.ParseInt(string(reply), 10, 64)
 			return sum / 10, err
 		}},

@@ -118,7 +118,7 @@ func (c *Coordinator) Expire(ctx context.Context, e Mutation, ttl time.Duration)
 // repeated. The operations of e are ignored, and its timeout applies to each mutation.
 func (c *Coordinator) Clear(ctx context.Context, e Mutation, kinds ...kv.ItemKind) (removed int, err error) {
 	lookup, _ := c.chooseLookup(ctx, e)
-	isRetry := !e.WriteID.IsZero() && !e.First
+	isRetry := !e.WriteID.IsZero() && !e.FirstAttempt
 	// One read finds which collections exist, which saves a read for each absent one. A retry reads them all, because
 	// an earlier attempt may have emptied a collection on too few replicas.
 	if len(kinds) > 2 && !isRetry {
@@ -181,9 +181,9 @@ func (s *clearer) recordCompletion(ctx context.Context) error {
 	if m.WriteID.IsZero() {
 		return nil
 	}
-	m.Ops, m.First = s.receiptOps(), false // only a retry writes the hidden item
+	m.Ops, m.FirstAttempt = s.receiptOps(), false // only a retry writes the hidden item
 	_, err := s.co.Put(ctx, m.ToPut())
-	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeWriteIDExpired && s.mutation.First {
+	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeWriteIDExpired && s.mutation.FirstAttempt {
 		return nil // the key refuses every retry with this id, so there is nothing to record
 	}
 	return err

@@ -116,7 +116,7 @@ func TestClearWithWriteIDRemovesAllBatches(t *testing.T) {
 				mustMutate(t, w.nodes[0], ops...)
 			}
 			w.sleep(time.Second)
-			removed, err := w.nodes[1].Clear(context.Background(), Mutation{Key: cart, WriteID: w.writeID(), First: tt.first}, kv.ItemSet)
+			removed, err := w.nodes[1].Clear(context.Background(), Mutation{Key: cart, WriteID: w.writeID(), FirstAttempt: tt.first}, kv.ItemSet)
 			if got := visibleData(t, w.nodes[2]); err != nil || removed != batches*(clearBatchSize+1) || got != "" {
 				t.Errorf("%+v: %d removed, %v; the key still has %.40q", tt, removed, err, got)
 			}
@@ -138,16 +138,16 @@ func TestRetriedClearAtHome(t *testing.T) {
 	} {
 		runWorld(t, 3, func(w *world) {
 			w.turnHomesOn()
-			ctx, n, m := context.Background(), w.nodes[0], Mutation{Key: cart, WriteID: w.writeID(), First: tt.interrupted == ""}
+			ctx, n, m := context.Background(), w.nodes[0], Mutation{Key: cart, WriteID: w.writeID(), FirstAttempt: tt.interrupted == ""}
 			mustMutate(t, n, set(item("bun"), ""), set(item("egg"), ""))
 			var err error
-			if m.First {
+			if m.FirstAttempt {
 				_, err = n.Clear(ctx, m, kv.ItemSet)
 			} else {
 				err = (&clearer{co: n.Coordinator, mutation: m}).applyRemovals(ctx, []Op{remove(item(tt.interrupted))})
 			}
 			mustMutate(t, n, set(item("egg"), ""), set(item("tea"), ""))
-			m.First = false
+			m.FirstAttempt = false
 			_, retryErr := w.nodes[1].Clear(ctx, m, kv.ItemSet)
 			if got := visibleData(t, n); err != nil || retryErr != nil || got != tt.want {
 				t.Errorf("%s: the set has %q, want %q (%v, %v)", tt.name, got, tt.want, err, retryErr)
@@ -164,17 +164,17 @@ func TestClearAtHomeAfterManyWrites(t *testing.T) {
 		ctx, n := context.Background(), w.nodes[0]
 		retried := Mutation{Key: cart, WriteID: w.writeID()}
 		w.sleep(time.Millisecond)
-		unsent := Mutation{Key: cart, WriteID: w.writeID(), First: true}
+		unsent := Mutation{Key: cart, WriteID: w.writeID(), FirstAttempt: true}
 		_, err := n.Clear(ctx, retried, kv.ItemSet)
 		for i := 0; i < 10*kv.MaxAnswers && err == nil; i++ {
 			w.sleep(time.Millisecond)
-			_, err = n.Mutate(ctx, Mutation{Key: cart, WriteID: w.writeID(), First: true, Ops: []Op{set(Item{}, "v")}})
+			_, err = n.Mutate(ctx, Mutation{Key: cart, WriteID: w.writeID(), FirstAttempt: true, Ops: []Op{set(Item{}, "v")}})
 		}
 		if err != nil {
 			t.Error(err)
 		}
 		mustMutate(t, n, set(item("tea"), ""))
-		for _, retried.First = range []bool{false, true} {
+		for _, retried.FirstAttempt = range []bool{false, true} {
 			_, err = n.Clear(ctx, retried, kv.ItemSet)
 			if got := visibleData(t, n); err == nil || got != "tea v" {
 				t.Errorf("another attempt returned %v, and left %q", err, got)
@@ -194,7 +194,7 @@ func TestRemovalsNeedNoClock(t *testing.T) {
 		for _, first := range []bool{false, true} {
 			mustMutate(t, w.nodes[0], set(item("milk"), ""))
 			id := kv.NewWriteID(w.now().Add(-time.Minute), w.randUint64)
-			_, err := w.nodes[1].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{remove(item("milk"))}, WriteID: id, First: first})
+			_, err := w.nodes[1].Mutate(context.Background(), Mutation{Key: cart, Ops: []Op{remove(item("milk"))}, WriteID: id, FirstAttempt: first})
 			if got := visibleData(t, w.nodes[2]); err != nil || got != "" {
 				t.Errorf("first %v: %v, the key still has %q", first, err, got)
 			}

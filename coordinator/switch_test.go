@@ -257,7 +257,7 @@ func TestProcedureUnderLeaseIsNotRepeatedAtHome(t *testing.T) {
 			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 			defer cancel()
 			if err == nil {
-				_, err = owners[2].writer.Coordinate(ctx, pl, message.ForwardRequest{Put: ran, Fresh: true})
+				_, err = owners[2].writer.Coordinate(ctx, pl, message.ForwardRequest{Put: ran, IsFirstAttempt: true})
 			}
 			if err != nil {
 				t.Fatal(err)

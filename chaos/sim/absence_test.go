@@ -112,7 +112,7 @@ func (m *machine) serveResolved(ctx context.Context, p coordinator.Put) error {
 	p.R, p.Timeout = quorum.Quorum, defaultTimeout
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
-	req := message.ForwardRequest{Put: p, Fresh: true, Fence: message.Fence{Digest: m.process.Views().Current().Digest()}}
+	req := message.ForwardRequest{Put: p, IsFirstAttempt: true, Fence: message.Fence{Digest: m.process.Views().Current().Digest()}}
 	_, err := m.process.Coordinator().ServeForward(ctx, req)
 	return err
 }

@@ -249,7 +249,7 @@ func (a *attempt) buildRequest(token vclock.Token) func(*coordinator.Coordinator
 		a.put.Session = &message.Session{After: a.session}
 	}
 	if r.Kind == plan.Expire {
-		edit := coordinator.Mutation{Key: a.put.Key, Options: a.put.Options, WriteID: a.put.WriteID, First: a.put.FirstAttempt}
+		edit := coordinator.Mutation{Key: a.put.Key, Options: a.put.Options, WriteID: a.put.WriteID, FirstAttempt: a.put.FirstAttempt}
 		return func(c *coordinator.Coordinator) (res result) {
 			_, res.err = c.Expire(context.Background(), edit, r.TTL)
 			return res

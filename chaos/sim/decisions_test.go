@@ -57,10 +57,10 @@ func TestRetryOfRemovalThatFoundNothing(t *testing.T) {
 				if !forwards {
 					at = int(replicas[0]) - 1
 				}
-				request := coordinator.Mutation{Key: s.subject, WriteID: s.newWriteID(time.Minute), First: true}
+				request := coordinator.Mutation{Key: s.subject, WriteID: s.newWriteID(time.Minute), FirstAttempt: true}
 				s.runStep(at, func(ctx context.Context, c *coordinator.Coordinator) error {
 					err := errors.Join(send(ctx, c, request), s.writeAgain(ctx, c))
-					request.First = false
+					request.FirstAttempt = false
 					return errors.Join(err, send(ctx, c, request), s.checkSpared(ctx, c))
 				})
 			}
@@ -79,7 +79,7 @@ func TestLargeDeletionWithSlowClientClock(t *testing.T) {
 			if _, err := c.Mutate(ctx, coordinator.Mutation{Key: s.subject, Ops: ops}); err != nil {
 				return err
 			}
-			n, err := c.Clear(ctx, coordinator.Mutation{Key: s.subject, WriteID: s.newWriteID(-time.Minute), First: true}, kv.ItemSet)
+			n, err := c.Clear(ctx, coordinator.Mutation{Key: s.subject, WriteID: s.newWriteID(-time.Minute), FirstAttempt: true}, kv.ItemSet)
 			if n != len(ops) {
 				s.t.Errorf("removed %d of %d members", n, len(ops))
 			}

@@ -77,7 +77,7 @@ func TestFirstAttemptAfterHomesAreTurnedOn(t *testing.T) {
 				_, err := s.replicas[0].process.PutBucket(ctx, s.subject.Bucket, bucket.Change{KeepPolicy: true, Home: true})
 				return err
 			}))
-			m.First = true
+			m.FirstAttempt = true
 			s.expectRefusedID(s.callCoordinator(s.replicas[0], send))
 			s.expectCounter(field, "5")
 		})

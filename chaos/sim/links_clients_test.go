@@ -112,7 +112,7 @@ func (o *linkedOp) send(ctx context.Context, c *coordinator.Coordinator, id kv.W
 		op.Value = o.buildValue()
 	}
 	if o.isMutation() {
-		_, err := c.Mutate(ctx, coordinator.Mutation{Key: o.key.Own(), Options: o.options, WriteID: id, First: true, Ops: []kv.Op{op}})
+		_, err := c.Mutate(ctx, coordinator.Mutation{Key: o.key.Own(), Options: o.options, WriteID: id, FirstAttempt: true, Ops: []kv.Op{op}})
 		return err
 	}
 	if o.overwrite {

@@ -710,7 +710,7 @@ func TestOvertakenRemovalWaitsForAllReplicas(t *testing.T) {
 			s.stall(2, 1)
 			s.sched.Schedule(s.sched.Now()+c.silence, "resume", s.stall(2, 0))
 			heal()
-			m.First = true
+			m.FirstAttempt = true
 			s.must(s.callCoordinator(s.replicas[0], remove))
 			s.expectField(c.silence < time.Second)
 		})

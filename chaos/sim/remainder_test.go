@@ -68,7 +68,7 @@ func (s *overwriteScene) deleteValue(way string, o coordinator.Options) (left []
 		case err != nil:
 			return err
 		case way == "counter":
-			_, err = c.Clear(ctx, coordinator.Mutation{Options: o, Key: s.subject, WriteID: p.WriteID, First: true}, 0)
+			_, err = c.Clear(ctx, coordinator.Mutation{Options: o, Key: s.subject, WriteID: p.WriteID, FirstAttempt: true}, 0)
 			return err
 		case way == "context":
 			p.Token = got.Token

@@ -72,7 +72,7 @@ func playOvertakenAttempt(t *testing.T, key kv.Key, properties bucket.Change, se
 		return send(ctx, c, request)
 	})
 	s.runStep(2, s.writeAgain)
-	request.First = true
+	request.FirstAttempt = true
 	for at := range s.machines {
 		s.runStep(at, func(ctx context.Context, c *coordinator.Coordinator) error { return send(ctx, c, request) })
 	}
@@ -104,7 +104,7 @@ func TestFirstExpiryAfterAnotherAndItsRetry(t *testing.T) {
 			return err
 		})
 		s.runStep(0, s.writeAgain)
-		request.First = true
+		request.FirstAttempt = true
 		s.runStep(1, send)
 		s.runStep(0, s.checkSpared)
 	})
@@ -131,7 +131,7 @@ func TestExpiryAfterItsIDIsForgotten(t *testing.T) {
 			}
 			return s.writeAgain(ctx, c)
 		})
-		for _, request.First = range []bool{false, true} {
+		for _, request.FirstAttempt = range []bool{false, true} {
 			s.runStep(3, func(ctx context.Context, c *coordinator.Coordinator) error {
 				if e, ok := errors.AsType[*kv.Error](send(ctx, c)); !ok || e.Code != kv.CodeWriteIDExpired {
 					return errors.New("an attempt with a forgotten id was not refused with write_id_expired")
@@ -178,7 +178,7 @@ func playRetryOnOtherData(t *testing.T, ops []coordinator.Op) {
 		return err
 	})
 	s.runStep(0, s.writeAgain)
-	request.First = true
+	request.FirstAttempt = true
 	s.runStep(1, send)
 	s.runStep(0, s.checkSpared)
 }

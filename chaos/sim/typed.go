@@ -50,7 +50,7 @@ func (a *attempt) buildTypedRequest() func(*coordinator.Coordinator) result {
 		plan.Increment: {Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true},
 	}[r.Kind]
 	edit := coordinator.Mutation{Key: key, Options: r.Options(), WriteID: r.WriteID, Ops: []coordinator.Op{op}}
-	edit.First = a.client.w.plan.HasDevices && a.isMarkedFirst()
+	edit.FirstAttempt = a.client.w.plan.HasDevices && a.isMarkedFirst()
 	return func(c *coordinator.Coordinator) (res result) {
 		if isBatched(r) {
 			edit.Precondition = coordinator.PreconditionAny

@@ -80,7 +80,7 @@ func (s Sender) Send(ctx context.Context, b Batch) ([]coordinator.GetResult, err
 		}
 		return decodeResults(reply, len(b.Requests))
 	}
-	p.ID, p.First = b.WriteID, b.FirstAttempt
+	p.ID, p.FirstAttempt = b.WriteID, b.FirstAttempt
 	reply, err := c.Run(ctx, p)
 	if err != nil {
 		return nil, err

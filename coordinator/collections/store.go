@@ -102,7 +102,7 @@ func (c Store) clearAtHome(ctx context.Context, m coordinator.Mutation, kinds []
 	for _, kind := range kinds {
 		request = append(request, byte(kind))
 	}
-	p.ID, p.First = m.WriteID, m.First
+	p.ID, p.FirstAttempt = m.WriteID, m.FirstAttempt
 	rd, err := c.runAtHome(ctx, p, procClearKinds, request)
 	if err != nil {
 		return 0, err

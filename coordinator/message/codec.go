@@ -87,7 +87,7 @@ func (r ForwardRequest) Append(dst []byte) []byte {
 	p := r.Put
 	dst = appendHeader(dst, r.Fence, p.Key)
 	dst = binary.BigEndian.AppendUint64(dst, uint64(r.FallbackFor))
-	dst = wire.AppendBool(dst, r.Fresh)
+	dst = wire.AppendBool(dst, r.IsFirstAttempt)
 	dst = appendOptions(dst, p.Options)
 	dst = wire.AppendBool(dst, p.Tombstone)
 	dst = appendWriteFlags(dst, &p, r.Retry != nil)
@@ -256,7 +256,7 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 	p := &r.Put
 	r.Fence, p.Key = readHeader(rd)
 	r.FallbackFor = kv.NodeID(rd.Uint64())
-	r.Fresh = rd.Bool()
+	r.IsFirstAttempt = rd.Bool()
 	p.Options = readOptions(rd)
 	p.Tombstone = rd.Bool()
 	attempts := readWriteFlags(rd, p)

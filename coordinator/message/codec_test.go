@@ -61,7 +61,7 @@ func goldenMessages() map[string]encodable {
 		},
 		"value-request": ValueRequest{Fence: fence, Key: key, Fallback: true, Dot: dot(1, 2), Length: 1 << 20, Checksum: 0xfeed},
 		"forward-request": ForwardRequest{
-			Fence: fence, FallbackFor: 0xfeed, Fresh: true,
+			Fence: fence, FallbackFor: 0xfeed, IsFirstAttempt: true,
 			Put: Put{
 				Key: key, Value: []byte("hello"), ContentType: "text/plain", Meta: []kv.Meta{{Name: "color", Value: "red"}, {Name: "size"}},
 				Options: Options{
@@ -235,7 +235,7 @@ var anyMessage = map[string]func(*rapid.T) encodable{
 			return vclock.Attempt{WriteID: anyWriteID(t), Dot: vclock.Dot{Actor: 7, Counter: 300}}
 		})
 		return ForwardRequest{
-			Fence: anyFence(t), FallbackFor: kv.NodeID(rapid.Uint64().Draw(t, "for")), Fresh: rapid.Bool().Draw(t, "fresh"),
+			Fence: anyFence(t), FallbackFor: kv.NodeID(rapid.Uint64().Draw(t, "for")), IsFirstAttempt: rapid.Bool().Draw(t, "fresh"),
 			Put: Put{
 				Key: anyKey(t), Options: anyOptions(t), Tombstone: tombstone, Value: value, TTL: ttl,
 				ContentType: anyText(t), Meta: anyMeta(t), Token: vclock.Token{Seen: anyClock(t), Floor: anyClock(t), Attempts: attempts},

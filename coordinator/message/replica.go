@@ -170,8 +170,9 @@ type ForwardRequest struct {
 	// FallbackFor is the replica for which the receiver acts as a fallback, or zero if the receiver is a
 	// replica itself.
 	FallbackFor kv.NodeID
-	// Fresh is set if the write id was generated for this attempt, so that no earlier attempt can exist.
-	Fresh bool
+	// IsFirstAttempt says that no earlier attempt under the write id can have run. [Put.FirstAttempt] is not enough to know that:
+	// it speaks only for the client, and the sender may have tried another replica since.
+	IsFirstAttempt bool
 	// Clock is the sender's hybrid logical time. It is sent with a mutation or a leaderless overwrite.
 	Clock kv.HLC
 	// Factors is [Options.Factors]. For example, with the factors 3 and 5,
@@ -222,8 +223,8 @@ type Procedure struct {
 	// ID lets replicas recognize a retry, so that the procedure runs only once even after a failover. It is
 	// zero if the sender will not retry on another replica.
 	ID kv.WriteID
-	// First says that a client has chosen ID, and has not sent it before. It is not encoded.
-	First bool
+	// FirstAttempt says that a client has chosen ID, and has not sent it before. It is not encoded.
+	FirstAttempt bool
 }
 
 // RunRequest asks a replica to run a [Procedure], such as a Redis script.

@@ -298,10 +298,10 @@ func TestDataTypeRequestsTranslate(t *testing.T) {
 	n.do("PUT", "/kv/b/k", "v", first)
 	n.do("GET", "/set/b/k?r=2&after=a&limit=7", "")
 	want := []any{
-		coordinator.Mutation{Key: key, Options: options, WriteID: id, First: true, TTL: 36 * time.Hour, Ops: []coordinator.Op{
+		coordinator.Mutation{Key: key, Options: options, WriteID: id, FirstAttempt: true, TTL: 36 * time.Hour, Ops: []coordinator.Op{
 			{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: kv.ItemSet, Name: "x"}},
 		}},
-		coordinator.Mutation{Key: key, WriteID: id, First: true, Ops: []coordinator.Op{{
+		coordinator.Mutation{Key: key, WriteID: id, FirstAttempt: true, Ops: []coordinator.Op{{
 			Verb: coordinator.VerbSet, Value: []byte("v"), ContentType: "text/plain", Meta: []kv.Meta{{Name: "a", Value: "b"}}, Exclusive: true,
 		}}},
 		coordinator.Query{

@@ -8,9 +8,9 @@ func counterBugs() []plantedBug {
 	by := func(test string) site { return site{"./coordinator", test} }
 	search := by("TestEveryCounterHistory")
 	return []plantedBug{
-		search.plant("duplicate: only retries are listed", once, writes, "return in.isUpgraded &&", "return !in.Fresh && in.isUpgraded &&"),
+		search.plant("duplicate: only retries are listed", once, writes, "return in.isUpgraded &&", "return !in.IsFirstAttempt && in.isUpgraded &&"),
 		by("TestStrandedRetryAfterDelete").plant("duplicate: a retry is not listed", once, writes,
-			"return in.isUpgraded &&", "return in.Fresh && in.isUpgraded &&"),
+			"return in.isUpgraded &&", "return in.IsFirstAttempt && in.isUpgraded &&"),
 		by("TestListOfIncrementsStaysShort").plant("duplicate: an increment drops a stranded one from the list", once, writes,
 			"wr.unconfirmed.add(keyedWrite{in.WriteID, keyHash})", "_ = keyHash"),
 		search.plant("duplicate: only the reply that lists an item's increment is searched for the marker", once, reads,

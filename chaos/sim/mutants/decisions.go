@@ -37,7 +37,7 @@ func decisionBugs() []plantedBug {
 			name: "a home forgets which ids its sender issues", breaks: "a Redis command that changes nothing writes nothing",
 			pkg: "./chaos/sim", test: "TestRemovalWithoutClientIDStoresNothing",
 			file: "coordinator/internal/write/removal.go",
-			old:  " && !in.AtHome.ReplyID.SameMaker(in.AtHome.Since)",
+			old:  " && !in.ReplyID.SameMaker(in.Since)",
 			new:  "",
 		},
 		{
@@ -79,7 +79,7 @@ func decisionBugs() []plantedBug {
 			name: "a late write forgets to search for its other attempts", breaks: "an expired key stays expired",
 			pkg: "./chaos/sim", test: "TestLateAttemptDoesNotRestartTTL",
 			file: "coordinator/internal/write/retry.go",
-			old:  "return in.TTL > 0 &&",
+			old:  "return a.TTL > 0 &&",
 			new:  "return false &&",
 		},
 		{

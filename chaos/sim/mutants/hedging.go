@@ -41,7 +41,7 @@ func hedgingBugs() []plantedBug {
 		plant("a write below a majority moves", isSame, "TestOrderedWritesStayInQueue", edit{hedging, "p.W.IsMajority(p.N)", "true"}),
 		plant("a write never returns to its first replica", staysWritable, "TestMovedWriteReturns",
 			edit{hedging, "append(r.candidates, a.From)", "r.candidates"}),
-		plant("a write moves again and again", isCheap, "TestWriteMovesOnce", edit{routing, "r.firstAt != 0", "false"}),
+		plant("a write moves again and again", isCheap, "TestWriteMovesOnce", edit{routing, "r.triedFirst != 0", "false"}),
 		plant("slow disks make writes move", isCheap, "TestSlowDisksCauseNoMoves", edit{latency, "2 * slowest", "min(2*slowest, HedgeCap)"}),
 		plant("a distant replica is pinged", isCheap, "TestDistantReplicasGetNoPings",
 			edit{ping, "deadline.IsDistant(p.RoundTrip(ids[0]))", "deadline.IsDistant(0)"}),

@@ -8,8 +8,8 @@ func groupLogBugs() []plantedBug {
 		{
 			name: "data records are written before the commit", breaks: "data records hold only committed changes",
 			pkg: sim, test: linearizable,
-			file: "coordinator/internal/write/homeorder.go",
-			old:  "if !rep.Request.needsLog() {",
+			file: "coordinator/internal/write/homewrite.go",
+			old:  "if !in.needsLog() {",
 			new:  "if true {",
 		},
 		{
@@ -156,7 +156,7 @@ func groupLogBugs() []plantedBug {
 			name: "a home ignores attempts without a home", breaks: "an increment counts once while homes are turned on",
 			pkg: coordinator, test: "TestRetryAcrossTurningHomesOn",
 			file: "coordinator/internal/write/home.go",
-			old:  "(in.Fresh && !slices.ContainsFunc(records, isOvertaken))",
+			old:  "(in.IsFirstAttempt && !slices.ContainsFunc(records, isOvertaken))",
 			new:  "isOvertaken != nil",
 		},
 	}
@@ -296,7 +296,7 @@ func homeBugs() []plantedBug {
 			name: "replies without a change are not stored", breaks: "a retry gets the same reply, even if the command changed nothing",
 			pkg: coordinator, test: "TestLateAttemptKeepsItsReply",
 			file: "coordinator/internal/write/home.go",
-			old:  "	case changed < 0 && !in.AtHome.MayHaveRun && in.AtHome.Replies == nil && !in.hasClientID():",
+			old:  "	case changed < 0 && !in.MayHaveRun && in.Replies == nil && !in.hasClientID():",
 			new:  "	case changed < 0:",
 			and:  []edit{{"coordinator/internal/home/txn.go", "t.procedures[i].isRetry", "false"}},
 		},

@@ -46,15 +46,15 @@ func ledgerBugs() []plantedBug {
 			name: "ledger: a client's retry relies on it", breaks: once,
 			pkg: home, test: search,
 			file: "coordinator/internal/home/ids.go",
-			old:  "isFirst || clientID.IsZero()",
+			old:  "isFirstAttempt || clientID.IsZero()",
 			new:  "true",
 		},
 		{
 			name: "ledger: a put ignores it", breaks: once,
 			pkg: coordinator, test: "TestFirstAttemptsSurviveFailover",
 			file: "coordinator/internal/write/homereply.go",
-			old:  "\tif reply == nil {\n\t\treturn assignWrite",
-			new:  "\tif reply == nil || true {\n\t\treturn assignWrite",
+			old:  "\tif reply == nil {\n\t\treturn applyPut",
+			new:  "\tif reply == nil || true {\n\t\treturn applyPut",
 		},
 		{
 			name: "ledger: release 0.8 is sent a ticket", breaks: "a rolling upgrade works",
@@ -130,7 +130,7 @@ func erasureBugs() []plantedBug {
 			name: "erasure: a write keeps expired replies", breaks: erased,
 			pkg: "./coordinator", test: "TestWriteDiscardsExpiredReplies",
 			file: "coordinator/internal/write/home.go",
-			old:  "a.ID.Sequence() < in.AtHome.expiredBefore || ",
+			old:  "a.ID.Sequence() < in.expiredBefore || ",
 			new:  "",
 		},
 	}

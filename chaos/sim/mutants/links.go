@@ -100,7 +100,7 @@ func linkGarbageBugs() []plantedBug {
 		omitLinkRule("no-totals", "every increment counts once", "idle_totals", edit{rules, "if l.isLinked {", "if false {"}),
 		inReap("no-trims", "TestLinkedRecordsGetNoTotalsTrimsOrCuts", edit{"internal/reap/trim.go", "if s.isLinked {", "if false {"}),
 		omitLinkRule("no-cut-collect", linkDelivers, "collected_expiry", edit{rules, "l.isOwnRecord && !l.isLinked", "l.isOwnRecord"}),
-		omitLinkRule("no-cut-write", linkDelivers, "renewal", edit{"coordinator/internal/write/expiry.go", "case in.isLinked:", "case false:"}),
+		omitLinkRule("no-cut-write", linkDelivers, "renewal", edit{"coordinator/internal/write/expiry.go", "case a.isLinked:", "case false:"}),
 	}
 }
 

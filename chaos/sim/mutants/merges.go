@@ -31,7 +31,7 @@ func cycleBugs() []plantedBug {
 			"coordinator/internal/read/result.go", "(isMinority && isLive)", "false"),
 		byScene("TestRetrySparesWriteWithItsContext").plant("cycle: the response to a write below a majority names no write ID", sparesLater,
 			"coordinator/internal/write/routing.go", "done.Token.Attempts = nameOwnAttempt(&p, &done)", ""),
-		bySearch.plant("cycle: a delete skips its write-back", noCycle, overwrite, "	if !in.needsMajority() {\n		return back", "	if !in.needsMajority() || in.Tombstone {\n		return back"),
+		bySearch.plant("cycle: a delete skips its write-back", noCycle, overwrite, "	if !pre.needsMajority() {\n		return back", "	if !pre.needsMajority() || pre.Tombstone {\n		return back"),
 		bySearch.plant("cycle: a large value is replaced without a notice", noCycle, overwrite, "back.Record = back.Record.WithNotice(id)", ""),
 		bySearch.plant("cycle: a retry ignores its notice", noCycle, retry, "&& base.HasNotice(id):", "&& false:"),
 		byScene("TestNoticeIsRestorable").plant("cycle: the ID of a notice is not a UUID", "every backup can be restored",
@@ -40,7 +40,7 @@ func cycleBugs() []plantedBug {
 			overwrite, "usesNotices := ", "usesNotices := false && "),
 		bySearch.plant("cycle: a mutation replaces values that only a minority has", noCycle, overwrite, "return errUnconfirmedValues", "return nil"),
 		bySearch.plant("cycle: a mutation replaces values that have arrived after its read", sparesLater,
-			"coordinator/internal/write/removal.go", "m.Fresh && (!m.confirmsValues || m.wouldLeaveSiblings())", "m.Fresh"),
+			"coordinator/internal/write/removal.go", "m.IsFirstAttempt && (!m.confirmsValues || m.wouldLeaveSiblings())", "m.IsFirstAttempt"),
 	}
 }
 
@@ -51,7 +51,7 @@ func hidingBugs() []plantedBug {
 	const notLost, staysHidden = "an acknowledged write is not lost", "a hidden value does not appear by itself"
 	scene, unit := byScene("TestConcurrentOverwritesShowOneValue"), site{bySearch.pkg, "TestOverwritesThatKeepSiblings"}
 	return []plantedBug{
-		bySearch.plant("hiding: an overwrite gets no flag", oneValue, "coordinator/internal/write/assign.go", "if in.mayHideRivals() {", "if false {"),
+		bySearch.plant("hiding: an overwrite gets no flag", oneValue, "coordinator/internal/write/assign.go", "if a.mayHideRivals() {", "if false {"),
 		bySearch.plant("hiding: the latest timestamp wins", "a duplicate changes nothing", flags, "if s.WriteID.IsZero() {", "if true {"),
 		bySearch.plant("hiding: an overwrite below a majority competes", notLost, overwrite,
 			"isBlind := (in.isMajorityOverwrite() ||", "isBlind := (in.Overwrite ||"),
@@ -82,7 +82,7 @@ func loneWriteBugs() []plantedBug {
 	return []plantedBug{
 		bySearch.plant("alone: an increment begins its own counter", keepsValue, counter, "case by.Reach == ReachMinority:", "case false:"),
 		byScene("TestLoneIncrementKeepsCounterValue").plant("alone: a zone takes itself for a majority", keepsValue,
-			"coordinator/internal/write/preread.go", "return kv.ReachZone", "return kv.ReachMajority"),
+			"coordinator/internal/write/mutator.go", "return kv.ReachZone", "return kv.ReachMajority"),
 		byScene("TestCounterWithLocalQuorum").plant("alone: a zone adds to a later put", "a put stays a sibling of a counter",
 			counter, "Counter: uint64(by.Stamp)}", "Counter: math.MaxInt64}"),
 		byScene("TestLoneIncrementKeepsSibling").plant("alone: an increment adds a sibling to its counter", keepsValue,
@@ -103,7 +103,7 @@ func loneWriteBugs() []plantedBug {
 		byScene("TestPutKeepsDefaultExpiryOfZone").plant("alone: a later put shortens the default TTL", "no data expires early",
 			expiry, "(o.Stamp < s.Stamp || r.isFlagged(v.Dot))", "true"),
 		site{bySearch.pkg, "TestLoneSetInLinkedBucket"}.plant("alone: a value in a linked bucket gets no TTL", "data expires with its bucket's TTL",
-			"coordinator/internal/write/preread.go", "case in.isLinked && in.TTL > 0:", "case false:"),
+			"coordinator/internal/write/mutator.go", "case m.isLinked && m.TTL > 0:", "case false:"),
 		byScene("TestDefaultTTLOfLoneReplica").plant("alone: new data loses its default TTL", "data expires with its bucket's TTL",
 			expiry, "r.findOverruledEnd(explicit)", "0"),
 		byScene("TestLoneRemovalKeepsExpiry").plant("alone: a removal clears the expiry", "data expires with its key",
@@ -111,7 +111,7 @@ func loneWriteBugs() []plantedBug {
 		byScene("TestLoneRemovalKeepsExpiry").plant("alone: a removal with local_quorum clears the expiry", "data expires with its key",
 			"coordinator/remove.go", " && !c.mayHaveDataInOtherZones(ctx, e)", ""),
 		byScene("TestOverwriteBelowMajorityReadsReplicas").plant("alone: an overwrite reads no other replica", replacesAcknowledged,
-			"coordinator/internal/write/preread.go", "	case in.Overwrite:\n", "	case in.isMajorityOverwrite():\n"),
+			"coordinator/internal/write/preread.go", "	case pre.Overwrite:\n", "	case pre.isMajorityOverwrite():\n"),
 		prompt.plant("alone: an overwrite waits as long as a retry", isPrompt,
 			"coordinator/internal/read/collector.go", "delay+2*roundTrip", "10*delay"),
 		prompt.plant("alone: each overwrite waits for the same silent replica", isPrompt,

@@ -9,7 +9,7 @@ func pinBugs() []plantedBug {
 	return []plantedBug{
 		bySearch.plant("pin: a merge ignores pins", noEffect, "kv/retry.go", "r.dropVoided(a, b).dropRetries(", "r.dropRetries("),
 		bySearch.plant("pin: a pin voids the retry itself", notLost, pin, "return w.Value.WriteID == s.WriteID || ", "return "),
-		stranded.plant("pin: a repeat leaves no pin", noEffect, "coordinator/internal/write/assign.go", "base, err = in.pin(base, 0, now)", ""),
+		stranded.plant("pin: a repeat leaves no pin", noEffect, "coordinator/internal/write/assign.go", "record, err = a.pin(record, 0, now)", "if !repeated {\n\t\trecord, err = a.pin(record, 0, now)\n\t}"),
 		stranded.plant("pin: an item gets no pin", noEffect, pins, "i < len(next) && err == nil", "i < 1 && err == nil"),
 		stranded.plant("pin: an expiry has no write ID", noEffect, "kv/expiry.go", "mark, by.ExpiryID", "mark, WriteID{}"),
 		stranded.plant("pin: a default expiry gets no pin", noEffect, pins, "return m.TTL > 0 || ", "return m.RenewsKey || "),
@@ -28,8 +28,8 @@ func pinBugs() []plantedBug {
 		full.plant("pin: pins are settled without an unreachable replica", noEffect, pins, "return !all.HasReplyFrom(id)", "return false"),
 		full.plant("pin: settled pins stay", "a record does not grow without bound", "kv/reap.go", "r = r.withoutSettledPins()", ""),
 		byScene("TestOldContextReplacesRetry").plant("pin: a write with an old context misses the retry", noEffect,
-			retry, "in.replacesForgottenAttempt(base, now) || ", ""),
+			retry, "a.replacesForgottenAttempt(base, now) || ", ""),
 		byScene("TestForwardedRetryIsStranded").plant("pin: a first attempt is acknowledged while its retry is in doubt", noEffect,
-			"coordinator/internal/write/routing.go", "return a.From.node == r.freshAt && ", "return false && a.From.node == r.freshAt && "),
+			"coordinator/internal/write/routing.go", "return a.From.node == r.firstAttemptAt && ", "return false && a.From.node == r.firstAttemptAt && "),
 	}
 }

@@ -103,7 +103,7 @@ func requestBugs() []plantedBug {
 		},
 		{
 			name: "a write replicates only its new value", breaks: "a replica receives the coordinator's whole record",
-			file: "coordinator/internal/write/local.go",
+			file: "coordinator/internal/write/assign.go",
 			old:  "Encoded: kv.AppendRecord(nil, made.record)",
 			new:  "Encoded: kv.AppendRecord(nil, func(r kv.Record) kv.Record { r.Set = r.Without(func(v kv.Version) bool { return v.Dot != made.dot }); return r }(made.record))",
 		},
@@ -182,7 +182,7 @@ func requestBugs() []plantedBug {
 		{
 			name: "a write's token covers unseen siblings", breaks: "a token covers only the values that the client has seen",
 			file: "coordinator/internal/write/assign.go",
-			old:  "		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !in.isOwnVersion(v, dot) &&",
+			old:  "		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !a.isOwnVersion(v, dot) &&",
 			new:  "		return false &&",
 		},
 		{
@@ -205,7 +205,7 @@ func requestBugs() []plantedBug {
 		},
 		{
 			name: "a partly replicated write is reported as not applied", breaks: "the outcome of a failed write is reported correctly",
-			file: "coordinator/internal/write/replicate.go",
+			file: "coordinator/internal/write/acks.go",
 			old:  "	e.Outcome, e.W = kv.Unknown, rep.tally.Need()",
 			new:  "	e.Outcome, e.W = kv.NotApplied, rep.tally.Need()",
 		},
@@ -281,15 +281,15 @@ func replacementBugs() []plantedBug {
 			name: "one replica decides that a key has expired", breaks: "a removed expiry removes nothing",
 			pkg: coordinator, test: "TestWriteAtReplicaWithOutdatedExpiry",
 			file: "coordinator/internal/write/expiry.go",
-			old:  "	case in.W.IsLocal() || in.Sloppy: //",
-			new:  "	case true:\n	case in.W.IsLocal() || in.Sloppy: //",
+			old:  "	case a.W.IsLocal() || a.Sloppy: //",
+			new:  "	case true:\n	case a.W.IsLocal() || a.Sloppy: //",
 		},
 		{
 			name: "one zone decides that a key has expired", breaks: "a removed expiry removes nothing",
 			pkg: coordinator, test: "TestWriteToExpiredKeyWithoutMajority",
 			file: "coordinator/internal/write/expiry.go",
-			old:  "case in.W.IsLocal() || in.Sloppy: //",
-			new:  "case in.W.IsLocal():\n	case in.Sloppy: //",
+			old:  "case a.W.IsLocal() || a.Sloppy: //",
+			new:  "case a.W.IsLocal():\n	case a.Sloppy: //",
 		},
 		{
 			name: "a write drops an expiry that it cannot record", breaks: "expired data stays expired",
@@ -302,7 +302,7 @@ func replacementBugs() []plantedBug {
 			name: "an ETag makes a put replace an unseen expiry", breaks: "a renewed key does not expire early",
 			pkg: "./client", test: "TestUpdateKeepsConcurrentRenewal",
 			file: "coordinator/internal/write/assign.go",
-			old:  "keepExpiry || in.missesExpiry(live)",
+			old:  "keepExpiry || a.missesExpiry(live)",
 			new:  "keepExpiry || false",
 		},
 		{
@@ -316,7 +316,7 @@ func replacementBugs() []plantedBug {
 			name: "a value's TTL hides an unknown sibling", breaks: "concurrent writes are both kept",
 			pkg: coordinator, test: "TestExpiredValueSparesItsSiblings",
 			file: "coordinator/internal/write/expiry.go",
-			old:  "!hidesNothing && !in.PreRead.MayHaveItems():",
+			old:  "!hidesNothing && !a.PreRead.MayHaveItems():",
 			new:  "!hidesNothing && false:",
 		},
 		{
@@ -330,7 +330,7 @@ func replacementBugs() []plantedBug {
 			name: "a last-write-wins token covers an unseen value", breaks: "a token covers only the values that the client has seen",
 			pkg: coordinator, test: "TestLastWriteWinsDeleteWithContext",
 			file: "coordinator/internal/write/assign.go",
-			old:  "		candidates = r.View(in.policy.IsLWW(), now).Values()\n",
+			old:  "		candidates = r.View(a.policy.IsLWW(), now).Values()\n",
 			new:  "		candidates = nil\n",
 		},
 	}
@@ -396,14 +396,14 @@ func retryBugs() []plantedBug {
 			pkg: "./chaos/sim", test: overtaken,
 			file: "coordinator/internal/write/mutator.go",
 			old:  "VerbExpire && m.tracksExpiry()",
-			new:  "VerbExpire && m.tracksExpiry() && m.Fresh",
+			new:  "VerbExpire && m.tracksExpiry() && m.IsFirstAttempt",
 		},
 		{
 			name: "the first attempt at an expiry leaves no id", breaks: spares,
 			pkg: "./chaos/sim", test: lateRetry,
 			file: "coordinator/internal/write/mutator.go",
 			old:  "VerbExpire && m.tracksExpiry()",
-			new:  "VerbExpire && m.tracksExpiry() && !m.Fresh",
+			new:  "VerbExpire && m.tracksExpiry() && !m.IsFirstAttempt",
 		},
 		{
 			name: "a removal of nothing succeeds while its retry is open", breaks: spares,

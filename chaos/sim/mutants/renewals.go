@@ -21,7 +21,7 @@ func renewalBugs() []plantedBug {
 			name: "the search for a renewal ignores the bucket's w", breaks: "a removed expiry removes nothing",
 			pkg: "./chaos/sim", test: "TestIncrementMissesRenewal",
 			file: "coordinator/internal/write/expiry.go",
-			old:  "defaults.W.ReadQuorum(in.N)",
+			old:  "defaults.W.ReadQuorum(pre.N)",
 			new:  "defaults.R",
 		},
 		{
@@ -35,7 +35,7 @@ func renewalBugs() []plantedBug {
 			name: "a sloppy write rules out a renewal", breaks: "a removed expiry removes nothing",
 			pkg: "./chaos/sim", test: "TestPutMissesRenewal",
 			file: "coordinator/internal/write/expiry.go",
-			old:  " || in.Sloppy: //",
+			old:  " || a.Sloppy: //",
 			new:  ": //",
 		},
 		{

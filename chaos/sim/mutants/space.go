@@ -20,7 +20,7 @@ func spaceBugs() []plantedBug {
 		{
 			name: "a home forgets that its replicas are full", breaks: "producers leave the reserve to consumers",
 			pkg: "./chaos/sim", test: "TestQueueDrainsOnFullDisks",
-			file: "coordinator/internal/write/replicate.go",
+			file: "coordinator/internal/write/resend.go",
 			old:  "rep.wr.pool.NoteFullDisk(to)",
 			new:  "",
 		},

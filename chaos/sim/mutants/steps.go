@@ -67,7 +67,7 @@ func stepBugs() []plantedBug {
 			file: mutator,
 			old:  "if m.emptiesKey {",
 			new:  "if false {",
-			and:  []edit{{"coordinator/internal/write/homeorder.go", "if slices.ContainsFunc(m.Ops,", "if false && slices.ContainsFunc(m.Ops,"}},
+			and:  []edit{{"coordinator/internal/write/homewrite.go", "if slices.ContainsFunc(m.Ops,", "if false && slices.ContainsFunc(m.Ops,"}},
 		},
 		{
 			name: "a repeated change renews the key again", breaks: "all attempts at a change set one expiry",

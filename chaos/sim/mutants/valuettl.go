@@ -21,7 +21,7 @@ func valueTTLBugs() []plantedBug {
 		search.plant("value TTL: a put removes the expiry of the items", keepsExpiry,
 			remainder, "|| (in.isUpgraded && in.setsValueTTL())", ""),
 		search.plant("value TTL: only the value postpones the expiry of the items", endsAlone,
-			"coordinator/internal/write/assign.go", "next = by.ExtendExpiry(live, next, s.Expires)", ""),
+			"coordinator/internal/write/remainder.go", "return by.ExtendExpiry(live, next, s.Expires)", "return next"),
 		search.plant("value TTL: items beside it get no default TTL", keepsExpiry,
 			"kv/op.go", "|| slices.ContainsFunc(ops, writesItem))", "|| false && slices.ContainsFunc(ops, writesItem))"),
 		site{"./coordinator", "TestExpiryOverridesTTLOfSameMillisecond"}.plant("value TTL: an expiry gets the timestamp of the value",

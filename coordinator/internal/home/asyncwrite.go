@@ -25,7 +25,7 @@ type asyncWrite struct {
 	req     message.ForwardRequest
 	done    func(message.PutResult, error)
 	ctx     deadline.Context
-	write   write.Replication
+	write   write.HomeWrite
 	timer   *time.Timer
 	begun   time.Time
 	claimed atomic.Bool // set by whichever callback or timer finishes the write, so that only one does
@@ -104,7 +104,7 @@ func (w *asyncWrite) onProgress() {
 // awaitInGoroutine is the slow path: it blocks until the mutation has finished, and then sends the reply.
 func (w *asyncWrite) awaitInGoroutine() {
 	w.write.Waited = time.Since(w.begun)
-	switch err := w.write.AwaitDotAtHome(nil); {
+	switch err := w.write.AwaitVersion(nil); {
 	case err == nil:
 		w.sendReply(w.awaitOutcome(&w.ctx, &w.write))
 	case errors.Is(err, write.ErrSlowDisk):

@@ -24,7 +24,7 @@ type homeCall[T any] struct {
 
 	sq *Sequencer
 
-	isFirst bool // the client chose the request id, and says that it has not sent the request before
+	isFirstAttempt bool // the client chose the request id, and says that it has not sent the request before
 	// send starts an attempt at a replica. It blocks only if the replica is this node.
 	send func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, t message.RetryInfo, done func(T, error))
 
@@ -327,7 +327,7 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 	if c.latest >= 0 {
 		return
 	}
-	clientRetry := !c.isIssued() && !c.isFirst // the client may have sent the request to other nodes before
+	clientRetry := !c.isIssued() && !c.isFirstAttempt // the client may have sent the request to other nodes before
 	if c.id.IsZero() {
 		c.own = c.sq.ids.issueID(c.sq.pool.Now())
 		c.id = c.own

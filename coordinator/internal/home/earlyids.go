@@ -73,7 +73,7 @@ func (sq *Sequencer) rerunIfEarly(ctx context.Context, p message.Procedure, err 
 		return nil, err
 	}
 	if e.Outcome == kv.NotApplied && e.RetryAfter <= min(maxEarlyWait, p.Timeout/2) && deadline.Sleep(ctx, e.RetryAfter) == nil {
-		p.Timeout, p.First = p.Timeout-e.RetryAfter, false
+		p.Timeout, p.FirstAttempt = p.Timeout-e.RetryAfter, false
 		return sq.Run(ctx, p)
 	}
 	final := *e

@@ -299,7 +299,7 @@ func (l *groupLog) applyPending() {
 	ctx, cancel := l.sq.pool.WithTimeout(l.chooseContext(l.committed), timeout)
 	defer cancel()
 	var r *logRound
-	var rep *write.Replication
+	var rep *write.HomeWrite
 	replicas := message.Options{N: l.last.home.pl.N, Factors: l.last.home.pl.Factors}
 	err := l.sq.pool.RunWithPlan(ctx, l.key, replicas, func(pl quorum.Plan) (err error) {
 		r = newLogRound(l, nil, l.pending[:n])
@@ -333,7 +333,7 @@ func (l *groupLog) applyPending() {
 
 // finishRound is called when a quorum has acknowledged a batch of writes. It waits until this node's disk has
 // the batch too, and then reports success to the n requests that have waited longest.
-func (l *groupLog) finishRound(rep *write.Replication, n int) {
+func (l *groupLog) finishRound(rep *write.HomeWrite, n int) {
 	var err error
 	if len(rep.Changes) > 0 {
 		// The leader computes later changes from its own store. So wait until the store has these writes,

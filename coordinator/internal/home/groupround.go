@@ -75,18 +75,18 @@ func (r *logRound) addKey(key kv.Key) {
 
 // submitRound runs [logRound.Decide] inside a local store update, and starts sending the resulting records to
 // the other replicas. If it returns an error, nothing was sent.
-func (r *logRound) submitRound(ctx context.Context, pl quorum.Plan, o message.Options) (*write.Replication, error) {
+func (r *logRound) submitRound(ctx context.Context, pl quorum.Plan, o message.Options) (*write.HomeWrite, error) {
 	l := r.log
 	if !pl.Owns(l.sq.pool.Self) {
 		return nil, message.ErrNotOwner
 	}
 	hr := &homeRequest{sq: l.sq, pl: pl, key: l.key, term: l.term, epoch: l.term.epoch}
-	return l.sq.writer.AssignRound(ctx, pl, hr, r, o)
+	return l.sq.writer.StartRound(ctx, pl, hr, r, o)
 }
 
 // awaitQuorum returns once a quorum has stored the records of this replication round.
-func (r *logRound) awaitQuorum(ctx context.Context, rep *write.Replication) error {
-	_, err := rep.RunMutation(ctx, rep.Plan)
+func (r *logRound) awaitQuorum(ctx context.Context, rep *write.HomeWrite) error {
+	err := rep.CollectAcks(ctx)
 	return homeRequestOf(rep).markRivalError(err)
 }
 
@@ -108,7 +108,7 @@ func (r *logRound) EstimateSize() int {
 
 // Decide computes the records to write, from the stored records in at. The local store runs no other update
 // during the call.
-func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]message.RecordChange, error) {
+func (r *logRound) Decide(rep *write.HomeWrite, at message.SlotState) ([]message.RecordChange, error) {
 	hr := homeRequestOf(rep)
 	// Only the current leader may rewrite the replicated log. A former leader could erase writes that its
 	// successor has listed there. Copying committed writes to their data records is always safe.
@@ -145,7 +145,7 @@ func (r *logRound) Decide(rep *write.Replication, at message.SlotState) ([]messa
 		return replaced
 	})
 	author := kv.Author{N: uint8(rep.Request.MaxN), Session: at.Session, Mint: hr.sq.pool.NewActor, Stamp: hr.sq.pool.Clock.Stamp()}
-	log, attached := rep.Request.StampVersion(r.records[0], r.records[0]).WithPending(r.log.key, append(listed, r.added...), author)
+	log, attached := rep.Step.StampVersion(r.records[0], r.records[0]).WithPending(r.log.key, append(listed, r.added...), author)
 	made[0] = message.RecordChange{
 		Slot: rep.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...),
 	}

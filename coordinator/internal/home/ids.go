@@ -46,11 +46,11 @@ type requestID struct {
 	isOnlySender bool // see [message.RetryInfo]
 }
 
-// beginRequest identifies a request for a linearizable bucket. clientID may be zero, and isFirst says that the client has not sent it
-// before.
-func (sq *Sequencer) beginRequest(key kv.Key, clientID kv.WriteID, isFirst bool) requestID {
+// beginRequest identifies a request for a linearizable bucket. clientID may be zero, and isFirstAttempt says that the client
+// has not sent it before.
+func (sq *Sequencer) beginRequest(key kv.Key, clientID kv.WriteID, isFirstAttempt bool) requestID {
 	if sq.pool.OldestRelease() >= release.V09 {
-		return sq.ids.issueTicket(sq.pool.Now(), key, clientID, isFirst)
+		return sq.ids.issueTicket(sq.pool.Now(), key, clientID, isFirstAttempt)
 	}
 	if !clientID.IsZero() {
 		return requestID{id: clientID}
@@ -63,7 +63,7 @@ func (sq *Sequencer) beginRequest(key kv.Key, clientID kv.WriteID, isFirst bool)
 //
 // A ledger is forgotten by the time in its tickets, but a late attempt is refused by the time in the client's id. So a request
 // gets no ticket if those times are far apart.
-func (s *idSource) issueTicket(now time.Time, key kv.Key, clientID kv.WriteID, isFirst bool) requestID {
+func (s *idSource) issueTicket(now time.Time, key kv.Key, clientID kv.WriteID, isFirstAttempt bool) requestID {
 	r := requestID{keyHash: xxhash.Sum64String(key.Name)}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -74,7 +74,7 @@ func (s *idSource) issueTicket(now time.Time, key kv.Key, clientID kv.WriteID, i
 		return r
 	}
 	k.endedBefore = cmp.Or(k.endedBefore, r.own.Sequence())
-	r.ticket, r.isOnlySender = kv.Ticket{ID: r.own, EndedBefore: k.endedBefore}, isFirst || clientID.IsZero()
+	r.ticket, r.isOnlySender = kv.Ticket{ID: r.own, EndedBefore: k.endedBefore}, isFirstAttempt || clientID.IsZero()
 	if overtaken, _ := slices.BinarySearch(k.open, k.endedBefore); overtaken > 0 {
 		r.ticket.Open = slices.Clone(k.open[:overtaken])
 	}

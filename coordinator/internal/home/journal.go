@@ -113,16 +113,16 @@ func (t *journalTable) listKeys(id uint32, group kv.Key, current *term) (names [
 }
 
 // noteWrite adds the keys of a finished write to the journals.
-func (hr *homeRequest) noteWrite(rep *write.Replication) {
-	journals, in := &hr.sq.homes.journals, &rep.Request
+func (hr *homeRequest) noteWrite(rep *write.HomeWrite) {
+	journals, in := &hr.sq.homes.journals, rep.Request
 	if !journals.isUsed.Load() || len(rep.Changes) == 0 {
 		return
 	}
-	for _, change := range in.AtHome.GroupChanges {
+	for _, change := range in.GroupChanges {
 		journals.addKey(change.Key, hr.journal)
 	}
 	changesData := func(op message.Op) bool { return op.Verb != message.VerbResend && op.Verb != message.VerbSweep }
-	if len(in.AtHome.GroupChanges) == 0 && (len(in.Ops) == 0 || slices.ContainsFunc(in.Ops, changesData)) {
+	if len(in.GroupChanges) == 0 && (len(in.Ops) == 0 || slices.ContainsFunc(in.Ops, changesData)) {
 		journals.addKey(hr.key, hr.journal)
 	}
 }

@@ -40,7 +40,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 	if err := sq.pool.CheckClockSync(); err != nil {
 		return nil, err
 	}
-	c := &homeCall[[]byte]{sq: sq, requestID: sq.beginRequest(p.Key, p.ID, p.First), isFirst: p.First}
+	c := &homeCall[[]byte]{sq: sq, requestID: sq.beginRequest(p.Key, p.ID, p.FirstAttempt), isFirstAttempt: p.FirstAttempt}
 	defer c.releaseID()
 	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.RetryInfo, done func([]byte, error)) {
 		req := message.RunRequest{Clock: sq.pool.Clock.Now(), Procedure: p, Retry: &retry, Mode: message.RunAtHome, Origin: sq.originOf(&p)}

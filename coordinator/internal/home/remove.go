@@ -21,7 +21,7 @@ import (
 
 // findEmptiness reports whether a mutation removes the last items of a key that has an expiry. It can tell only
 // under the key's exclusive lock.
-func (hr *homeRequest) findEmptiness(ctx context.Context, in *write.Request) (write.Emptiness, error) {
+func (hr *homeRequest) findEmptiness(ctx context.Context, in *write.Step) (write.Emptiness, error) {
 	if !hr.exclusive {
 		return write.EmptinessUnknown, nil
 	}
@@ -145,7 +145,8 @@ func (hr *homeRequest) sweepItems(ctx context.Context, b *bucket.Entry, cut kv.H
 			stopped = errSweepStopped
 			return nil
 		}
-		_, err := step.applyWrite(ctx, requestAtHome(message.ForwardRequest{Put: put, Fresh: true, Retry: &message.RetryInfo{}}, step, b))
+		req := message.ForwardRequest{Put: put, IsFirstAttempt: true, Retry: &message.RetryInfo{}}
+		_, err := step.applyWrite(ctx, requestAtHome(req, step, b))
 		return err
 	})
 	return cmp.Or(err, stopped)

@@ -148,7 +148,7 @@ func (s *replySearch) runAttempt(st searchState, i int, isFailover bool) searchS
 		s.t.Fatalf("request %d runs twice: %q", i, st.trace)
 	}
 	put := message.Put{WriteID: r.id, Ops: []message.Op{{Verb: message.VerbResend}}}
-	in := write.NewStep(message.ForwardRequest{Put: put, Fresh: !retry.MayHaveRun, Retry: retry}, quorum.Plan{}, &bucket.Entry{}, s)
+	in := write.NewStep(message.ForwardRequest{Put: put, IsFirstAttempt: !retry.MayHaveRun, Retry: retry}, quorum.Plan{}, &bucket.Entry{}, s)
 	st.record = in.StampVersion(st.record, st.record, kv.Reply{ID: r.id, Ticket: retry.GetTicket(), Data: r.id[:]})
 	st.runs = maps.Clone(st.runs)
 	st.runs[r.id]++

@@ -46,11 +46,10 @@ type Writer interface {
 	Forward(ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutResult, error))
 	CheckReachable(ctx context.Context, pl quorum.Plan, p message.Put) error
 	AllConnected(pl quorum.Plan) bool
-	AssignStep(ctx context.Context, pl quorum.Plan, in write.Request) (*write.Replication, error)
-	AssignCopy(ctx context.Context, pl quorum.Plan, home write.Home, q read.Request, items []message.Item) (*write.Replication, error)
-	AssignRound(ctx context.Context, pl quorum.Plan, home write.Home, round write.Round, o message.Options) (*write.Replication, error)
-	PrepareAsync(ctx context.Context, pl quorum.Plan, in write.Request, rep *write.Replication, notify func())
-	AwaitReplicas(ctx context.Context, pl quorum.Plan, rep *write.Replication) (message.PutResult, error)
+	StartStep(ctx context.Context, pl quorum.Plan, in write.Step) (*write.HomeWrite, error)
+	StartCopy(ctx context.Context, pl quorum.Plan, home write.Home, q read.Request, items []message.Item) (*write.HomeWrite, error)
+	StartRound(ctx context.Context, pl quorum.Plan, home write.Home, round write.Round, o message.Options) (*write.HomeWrite, error)
+	PrepareAsync(ctx context.Context, pl quorum.Plan, in write.Step, rep *write.HomeWrite, notify func())
 }
 
 // NewSequencer returns a sequencer that reaches replicas through pool. If runner is nil, it refuses scripts.
@@ -358,8 +357,8 @@ func (hr *homeRequest) NoteDeposed() { hr.deposed = true }
 func (hr *homeRequest) HoldsLock() bool { return hr.exclusive }
 
 // homeRequestOf returns the homeRequest that started the write rep.
-func homeRequestOf(rep *write.Replication) *homeRequest {
-	hr, _ := rep.Request.AtHome.Home.(*homeRequest) // safe: only *homeRequest implements write.Home
+func homeRequestOf(rep *write.HomeWrite) *homeRequest {
+	hr, _ := rep.Step.Home.(*homeRequest) // safe: only *homeRequest implements write.Home
 	return hr
 }
 

@@ -48,7 +48,7 @@ func (c *homeCall[T]) stopIfFull(pl quorum.Plan, err error) {
 	if c.isRead || c.inDoubt || !read.IsDiskFull(err) || pl.N-c.countFullDisks() >= quorum.Quorum.Of(pl.N) {
 		return
 	}
-	if c.fullDiskErr, c.rounds = c.lastErr, maxRounds; c.isIssued() || c.isFirst { // no other replica can know an earlier attempt
+	if c.fullDiskErr, c.rounds = c.lastErr, maxRounds; c.isIssued() || c.isFirstAttempt { // no other replica can know an earlier attempt
 		c.owners = nil
 	}
 }

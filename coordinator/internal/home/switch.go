@@ -176,9 +176,9 @@ func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Re
 // It reads all replicas if the request began before every node knew that the bucket was linearizable, and the
 // migration has yet to copy the receipts. Otherwise it reads only a quorum, because the usual cause of a retry is a
 // stopped replica.
-func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) error {
-	err := hr.checkNoReceipts(ctx, in.ReceiptItems(), hr.isNearSwitch(in.AtHome.ReplyID) && !hr.hasMigrated())
-	in.AtHome.ReceiptsChecked = err == nil
+func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Step) error {
+	err := hr.checkNoReceipts(ctx, in.ReceiptItems(), hr.isNearSwitch(in.ReplyID) && !hr.hasMigrated())
+	in.ReceiptsChecked = err == nil
 	return err
 }
 

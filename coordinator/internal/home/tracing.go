@@ -36,7 +36,7 @@ func (l *groupLog) chooseContext(steps []*logStep) context.Context {
 }
 
 // shareWait notes the longest wait of a round for all requests that wait for the round.
-func (l *groupLog) shareWait(rep *write.Replication) {
+func (l *groupLog) shareWait(rep *write.HomeWrite) {
 	wait := rep.LongestWait()
 	for _, st := range l.committed {
 		st.recorder.NoteWait(wait, st.begun)

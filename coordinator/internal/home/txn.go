@@ -240,15 +240,15 @@ func (t *homeTxn) storeAtHome(ctx context.Context, p message.Put, changes []writ
 	if err != nil {
 		return err
 	}
-	in := requestAtHome(message.ForwardRequest{Put: p, Fresh: true, Retry: &message.RetryInfo{}}, t.home, &t.bucket)
-	in.AtHome.GroupChanges = changes
-	if in.AtHome.Replies, err = t.prepareReplies(ctx); err != nil {
+	in := requestAtHome(message.ForwardRequest{Put: p, IsFirstAttempt: true, Retry: &message.RetryInfo{}}, t.home, &t.bucket)
+	in.GroupChanges = changes
+	if in.Replies, err = t.prepareReplies(ctx); err != nil {
 		return err
 	}
 	for _, q := range t.procedures {
-		in.AtHome.BatchSince = append(in.AtHome.BatchSince, q.since)
-		if q.retry.MayHaveRunUnticketed() && q.ID.Compare(in.AtHome.RetryID) > 0 {
-			in.AtHome.RetryID = q.ID
+		in.BatchSince = append(in.BatchSince, q.since)
+		if q.retry.MayHaveRunUnticketed() && q.ID.Compare(in.RetryID) > 0 {
+			in.RetryID = q.ID
 		}
 	}
 	done, err := t.home.applyWrite(ctx, in)

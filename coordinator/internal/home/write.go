@@ -52,7 +52,7 @@ func (sq *Sequencer) writeAsHome(ctx context.Context, pl quorum.Plan, req *messa
 	}
 	err = sq.runAsHome(ctx, pl, req.Put.Key, false, func(hr *homeRequest) error {
 		in := requestAtHome(*req, hr, &b)
-		if in.AtHome.Emptiness, err = hr.findEmptiness(ctx, &in); err == nil {
+		if in.Emptiness, err = hr.findEmptiness(ctx, &in); err == nil {
 			done, err = hr.applyWrite(ctx, in)
 		}
 		return err
@@ -61,19 +61,19 @@ func (sq *Sequencer) writeAsHome(ctx context.Context, pl quorum.Plan, req *messa
 }
 
 // applyWrite executes one write and returns its reply.
-func (hr *homeRequest) applyWrite(ctx context.Context, in write.Request) (done message.PutResult, err error) {
+func (hr *homeRequest) applyWrite(ctx context.Context, in write.Step) (done message.PutResult, err error) {
 	if len(in.Ops) > message.MaxOps {
 		if err := checkStepSize(&in); err != nil {
 			return done, err
 		}
 		hr.markLarge()
 	}
-	rep, err := hr.sq.writer.AssignStep(ctx, hr.pl, in)
+	rep, err := hr.sq.writer.StartStep(ctx, hr.pl, in)
 	if errors.Is(err, write.ErrReceipts) {
 		if err := hr.checkReceipts(ctx, &in); err != nil {
 			return done, err
 		}
-		rep, err = hr.sq.writer.AssignStep(ctx, hr.pl, in)
+		rep, err = hr.sq.writer.StartStep(ctx, hr.pl, in)
 	}
 	if message.IsRefusal(err) {
 		return done, hr.recordRefusal(ctx, in, err)
@@ -86,7 +86,7 @@ func (hr *homeRequest) applyWrite(ctx context.Context, in write.Request) (done m
 
 // CommitInLog commits a write of several records atomically, by first storing it in the key's replicated log.
 // It returns when the write is complete.
-func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error {
+func (hr *homeRequest) CommitInLog(rep *write.HomeWrite, pl quorum.Plan) error {
 	size := rep.SetSlots(pl)
 	st := &logStep{opts: rep.Request.Options, size: size}
 	st.keys = make([]kv.Key, len(rep.Slots))
@@ -95,7 +95,7 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 	}
 	st.decide = func(at message.SlotState) ([]message.RecordChange, error) {
 		rep.Assignment = write.Assignment{}
-		err := rep.MakeStep(at)
+		err := rep.AssignStep(at)
 		st.needsSpace = rep.Request.NeedsSpace()
 		return rep.Changes, err
 	}
@@ -113,37 +113,37 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 
 // awaitOutcome waits until a quorum has stored a write that the local store has accepted. If the write
 // changed nothing, it has a quorum confirm that this node is still the key's leader.
-func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication) (done message.PutResult, err error) {
+func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.HomeWrite) (message.PutResult, error) {
 	defer hr.noteWrite(rep)
-	if rep.Logged && len(rep.Changes) > 0 {
-		return rep.BuildReply(), nil
+	if !rep.Logged {
+		if err := rep.CollectAcks(ctx); err != nil {
+			return message.PutResult{}, err
+		}
+	}
+	done := rep.BuildReply()
+	if len(rep.Changes) == 0 {
+		return done, hr.confirmUnchanged(ctx, nil)
 	}
 	if !rep.Logged {
-		done, err = hr.sq.writer.AwaitReplicas(ctx, hr.pl, rep)
-	}
-	if err == nil && len(rep.Changes) == 0 {
-		return rep.BuildUnchangedReply(), hr.confirmUnchanged(ctx, nil)
-	}
-	if err == nil {
 		_ = hr.awaitLocalCommit(rep, 0) // ignore a local failure: a quorum has the write, so it has succeeded
 	}
-	return done, err
+	return done, nil
 }
 
 // recordRefusal returns err, the reason why a write was refused, once a quorum confirms that this node is
 // still the leader. If a delayed duplicate of the write may still arrive, it also stores the refusal.
 // Otherwise the duplicate could succeed later, after the client was told that the write had failed.
 // The error then says that it holds for all attempts.
-func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err error) error {
+func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Step, err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
-	in.AtHome.ReplyID, in.WriteID = cmp.Or(in.AtHome.ReplyID, in.WriteID), kv.WriteID{} // a conditional put has only a write id
-	again := in.AtHome.MayHaveRun && !in.AtHome.ReplyID.IsZero() && in.AtHome.Replies == nil
+	in.ReplyID, in.WriteID = cmp.Or(in.ReplyID, in.WriteID), kv.WriteID{} // a conditional put has only a write id
+	again := in.MayHaveRun && !in.ReplyID.IsZero() && in.Replies == nil
 	if !hr.exclusive || !again || !isKV || write.EncodeRefusal(e) == nil {
 		return hr.confirmUnchanged(ctx, err)
 	}
 	in.Ops, in.Precondition = []message.Op{{Verb: message.VerbResend}}, message.PreconditionNone
-	in.AtHome.Emptiness, in.RenewsKey = write.KeepsData, false
-	in.AtHome.Replies = []kv.Reply{{ID: in.AtHome.ReplyID, Ticket: in.AtHome.Ticket, Data: write.EncodeRefusal(e)}}
+	in.Emptiness, in.RenewsKey = write.KeepsData, false
+	in.Replies = []kv.Reply{{ID: in.ReplyID, Ticket: in.Ticket, Data: write.EncodeRefusal(e)}}
 	if _, failed := hr.applyWrite(ctx, in); failed != nil {
 		return failed
 	}
@@ -155,7 +155,7 @@ func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err 
 // awaitLocalCommit waits until this node's store has committed a write, because the next request reads from
 // there. If the disk fails or is too slow, this node stops being the key's leader. stepBytes is the size of
 // the atomic change that the write belongs to; a large change gets more time.
-func (hr *homeRequest) awaitLocalCommit(rep *write.Replication, stepBytes int) error {
+func (hr *homeRequest) awaitLocalCommit(rep *write.HomeWrite, stepBytes int) error {
 	if ended, err := rep.CommitResult(); ended && err == nil {
 		return nil
 	}
@@ -187,7 +187,7 @@ var errOwnDisk = &kv.Error{
 
 // CheckPrecondition returns an error if the precondition of a mutation does not hold for the key with the
 // given record. It is called inside the store's serialized updates.
-func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error {
+func (hr *homeRequest) CheckPrecondition(in *write.Step, own kv.Record) error {
 	hr.noteExpiry(own)
 	if in.Precondition == message.PreconditionNone || in.PreRead != nil {
 		return nil
@@ -204,18 +204,18 @@ func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error
 	if (len(kinds) == 0 || in.Precondition == message.PreconditionExists) && !hr.TryLock() {
 		return write.ErrNeedsLock // without the exclusive lock, a concurrent write could change the key's type or empty the key
 	}
-	in.AtHome.KindsBefore = kinds
+	in.KindsBefore = kinds
 	return in.Precondition.Check(in.Key, in.Ops[0].Item.Kind, kinds)
 }
 
 // requestAtHome converts a forwarded write into the request that the key's home (leader replica) executes.
-func requestAtHome(r message.ForwardRequest, hr *homeRequest, b *bucket.Entry) write.Request {
+func requestAtHome(r message.ForwardRequest, hr *homeRequest, b *bucket.Entry) write.Step {
 	return write.NewStep(r, hr.pl, b, hr)
 }
 
 // checkStepSize refuses an oversized atomic change early, from an estimate; the exact size is checked at
 // commit.
-func checkStepSize(in *write.Request) error {
+func checkStepSize(in *write.Step) error {
 	if in.Size()+minRecordBytes*len(in.Ops) > MaxStepBytes {
 		return errStepTooLarge
 	}

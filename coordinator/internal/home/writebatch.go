@@ -140,7 +140,7 @@ func (b *WriteBatch) Send(ctx context.Context) {
 // addressRequest fills in the fields of req that differ between attempts.
 func (sq *Sequencer) addressRequest(req *message.ForwardRequest, pl *quorum.Plan, retry *message.RetryInfo) {
 	req.Fence, req.Factors, req.Clock = message.FenceOf(*pl), pl.Factors, sq.pool.Clock.Now()
-	req.Fresh, req.Retry = !retry.MayHaveRun, retry
+	req.IsFirstAttempt, req.Retry = !retry.MayHaveRun, retry
 }
 
 func (w *Write) handleReply(result message.PutResult, err error) {
@@ -213,7 +213,7 @@ func (w *Write) runCall(ctx context.Context) (done message.PutResult, err error)
 // newCall returns a call that continues the write from its first attempt, if that was sent.
 func (w *Write) newCall() *homeCall[message.PutResult] {
 	sq, put := w.batch.sq, &w.request.Put
-	call := &homeCall[message.PutResult]{sq: sq, requestID: w.requestID, isFirst: put.FirstAttempt}
+	call := &homeCall[message.PutResult]{sq: sq, requestID: w.requestID, isFirstAttempt: put.FirstAttempt}
 	call.send = func(
 		ctx context.Context, pl quorum.Plan, to kv.NodeID, _ kv.WriteID, retry message.RetryInfo, done func(message.PutResult, error),
 	) {

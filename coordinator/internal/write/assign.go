@@ -13,122 +13,104 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Assignment is the result of applying a write to the local records, which assigns the write its dot
-// (version).
-type Assignment struct {
-	record kv.Record
-	dot    vclock.Dot
-	token  vclock.Token
-	// repeated says that the write is a retry, and reuses the dot (version) of an earlier attempt.
-	repeated bool
-	// reap is the number of the latest tombstone garbage collection when the record was read. Replicas that
-	// have run a later one refuse the record, because it could bring back deleted data.
-	reap uint64
-	// Changes are the records that the write changes. Changes[0].Record is the same as Assignment.record.
-	Changes []message.RecordChange
-	// The remaining fields are set only for a mutation.
-	ops       []message.OpDone
-	expiry    int64        // the key's expiry time after the mutation
-	exclusive []vclock.Dot // dots (versions) of the values that were written exclusively, that is, set-if-absent
+// assigner computes the new record of a put or delete, as [mutator] does for a mutation. It does no I/O.
+type assigner struct {
+	*Request
+
+	// incarnation changes whenever the store restarts. The write then gets a new actor from mint, so a dot that was sent but never
+	// committed is not used again.
+	incarnation uint64
+	mint        func() vclock.Actor
 }
 
-// checkInSync refuses a write whose effect depends on the stored record, if this node may have lost data. Another
-// replica may be able to serve it. An overwrite below a majority goes ahead with what it can read from the others.
-func (in *Request) checkInSync(old message.SlotState) error {
-	switch {
-	case old.InSync || in.fallbackFor != 0:
-		return nil
-	case !in.Condition.IsZero() || (in.Overwrite && in.needsMajority()):
-		return catchingUpError()
-	case in.Overwrite && !in.Searched:
-		return errUnseen
-	}
-	return nil
-}
-
-func catchingUpError() error {
-	return &kv.Error{
-		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: "the node has lost data and is still catching up, so it cannot coordinate overwrites or conditional writes: try again",
-	}
-}
-
-// assignWrite applies a put or delete to the key's local record, and gives it a dot. It is called inside the
-// store's read-modify-write. After an error the record is unchanged, and the outcome is not_applied unless
-// the error says otherwise. now comes from the hybrid clock.
-func assignWrite(in *Request, at message.SlotState, mint func() vclock.Actor, now time.Time) (Assignment, error) {
-	base := at.Records[0]
-	if found := in.PreRead; found != nil {
-		if !base.Covers(found.Merged) && found.ReapNumber() < at.Reap {
-			// Tombstones were garbage-collected after the other replicas were read, so merging their records
-			// could bring back deleted data.
-			return Assignment{}, &message.StaleReapError{Number: at.Reap}
-		}
-		base = base.Merge(found.Merged)
-	}
-	a, err := in.assignDot(base, at.Session, mint, now)
-	a.reap = at.Reap
-	a.token.Reap = read.TokenReap(in.Sloppy || in.Token.Reap == read.NeverReaped, max(at.Reap, in.Token.Reap))
-	return a, err
-}
-
-// assignDot adds the write to base as a new version, and removes the versions that it replaces. Those that the client has not seen stay
-// as siblings. A repeated attempt keeps the earlier version instead. incarnation changes whenever the store restarts.
-// The write then gets a new actor from mint, so a dot that was sent but never committed is not used again.
-func (in *Request) assignDot(base kv.Record, incarnation uint64, mint func() vclock.Actor, now time.Time) (Assignment, error) {
-	switch earlier, err := in.classifyAttempt(base, now); {
-	case err != nil:
-		return Assignment{}, err
-	case !earlier.IsZero():
-		base.NMax = max(base.NMax, uint8(in.MaxN))
-		base, err = in.pin(base, 0, now)
-		return Assignment{record: base, dot: earlier, token: in.tokenAfter(base, earlier, now), repeated: true}, err
-	}
-	values := base.View(in.policy.IsLWW(), now).Values()
-	if err := in.checkCondition(values); err != nil {
-		return Assignment{}, err
-	}
-	s := newSibling(in, base, now)
-	live, err := in.order.recordExpiry(in, base, s.Stamp)
+// applyPut applies a put or delete to the key's stored record. A retry that finds an earlier attempt keeps that attempt's version. After
+// an error, the outcome is not_applied unless the error says otherwise. now comes from the hybrid clock.
+func applyPut(in *Request, stored message.SlotState, mint func() vclock.Actor, now time.Time) (Assignment, error) {
+	a := assigner{Request: in, incarnation: stored.Session, mint: mint}
+	record, err := a.mergePreRead(stored)
 	if err != nil {
 		return Assignment{}, err
 	}
-	s.Expires = in.followMissedExpiry(live, &s)
-	in.Token.Seen = live.ExtendOverTwins(in.Token.Seen)
-	rest, seen := in.dropReplaced(live, s.Stamp)
-	next, dot := rest.Put(s, seen, incarnation, mint, in.forgetBefore(now))
-	if s.Expires != 0 && in.isUpgraded {
-		next = next.WithValueTTL(s.Stamp)
-	}
-	if in.mayHideRivals() {
-		next = next.WithOverwrite(dot)
-	}
-	next = in.markRetry(in.replaceRetries(next.WithoutOverridden(live)))
-	maxSiblings := cmp.Or(in.maxSiblings, message.SiblingsMax)
-	if in.protectsExpiry(live) && in.mayLeaveData(next) {
-		by := kv.Author{N: s.N, Stamp: s.Stamp, Session: incarnation, Mint: mint, ExpiryID: in.nameExpiry(base)}
-		if in.Tombstone {
-			next = in.carryExpiry(by, live, next)
-		} else {
-			next = by.ExtendExpiry(live, next, s.Expires)
-		}
-		maxSiblings += 2 // the expiries must not take the new version's place
-	}
-	// An overwrite leaves only concurrent values, which the next one replaces. The limits would make it fail on a busy key.
-	if err := checkKeyLimits(in.Key, base, next, maxSiblings); err != nil && !in.isMajorityOverwrite() {
+	dot, err := a.findEarlierAttempt(record, now)
+	if err != nil {
 		return Assignment{}, err
 	}
-	next, err = in.pin(next, 0, now)
-	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, err
+	repeated := !dot.IsZero()
+	if repeated {
+		record.NMax = max(record.NMax, uint8(a.MaxN))
+	} else if record, dot, err = a.addVersion(record, now); err != nil {
+		return Assignment{}, err
+	}
+	record, err = a.pin(record, 0, now)
+	token := a.tokenAfter(record, dot, now)
+	token.Reap = read.TokenReap(a.Sloppy || a.Token.Reap == read.NeverReaped, max(stored.Reap, a.Token.Reap))
+	return Assignment{record: record, dot: dot, token: token, repeated: repeated, reap: stored.Reap}, err
 }
 
-// dropReplaced is [Request.dropOverwritten] for a write with the given timestamp, and decides whether the key's expiry stays.
-func (in *Request) dropReplaced(live kv.Record, stamp kv.HLC) (kv.Record, vclock.Clock) {
+// addVersion returns base with the write as a new version, and the dot of that version.
+func (a *assigner) addVersion(base kv.Record, now time.Time) (next kv.Record, dot vclock.Dot, err error) {
+	if err := a.checkCondition(base.View(a.policy.IsLWW(), now).Values()); err != nil {
+		return next, dot, err
+	}
+	s := a.newSibling(base, now)
+	live, err := a.recordExpiry(base, s.Stamp) // live equals base unless the key has expired
+	if err != nil {
+		return next, dot, err
+	}
+	s.Expires = a.followMissedExpiry(live, &s)
+	a.Token.Seen = live.ExtendOverTwins(a.Token.Seen) // only for counters: also cover the duplicates of retried increments
+
+	// Remove the versions that the write replaces. All others stay, as siblings of the new one.
+	rest, seen := a.dropReplaced(live, a.chooseReplaced(), s.Stamp)
+	// Put removes the versions that seen covers, and gives s its dot: this replica's actor, and that actor's next counter.
+	next, dot = rest.Put(s, seen, a.incarnation, a.mint, a.forgetBefore(now))
+
+	next = a.addMarkers(live, next, &s, dot)
+	maxSiblings := cmp.Or(a.maxSiblings, message.SiblingsMax)
+	if a.protectsExpiry(live) && a.mayLeaveData(next) {
+		next = a.keepExpiry(base, live, next, &s)
+		maxSiblings += 2 // the expiries must not take the new version's place
+	}
+	if a.isMajorityOverwrite() { // it leaves only concurrent values, which the next one replaces, so limits would only fail it on a busy key
+		return next, dot, nil
+	}
+	return next, dot, checkKeyLimits(a.Key, base, next, maxSiblings)
+}
+
+// replacement says which versions a write replaces.
+type replacement struct {
+	seen vclock.Clock // those that this version vector covers
+	upTo time.Time    // also those that were written until then, unless it is zero
+	all  bool         // also all others in the record
+}
+
+// chooseReplaced is the rule that keeps or replaces a sibling. A version that the result does not include is kept.
+func (a *assigner) chooseReplaced() replacement {
+	seen := a.Token.Seen // the client's context, which covers the versions that it has read
+	switch {
+	case !a.Overwrite && !a.namesValues() && !a.Condition.IfAbsent:
+		// A plain write replaces only what its client has read. Without a context, that is nothing.
+		return replacement{seen: seen}
+	case !a.isRetryableOverwrite():
+		// A condition has just checked all stored values, or the write is an overwrite that cannot arrive late.
+		return replacement{seen: seen, all: true}
+	case a.needsMajority():
+		// The overwrite may be a late attempt, so it replaces only what its pre-read has found: see dropConfirmed.
+		return replacement{seen: seen}
+	}
+	// Below a majority, the pre-read can miss versions, so the overwrite replaces those that are older than itself.
+	upTo := a.chooseOverwriteCutoff()
+	return replacement{seen: seen, upTo: upTo, all: upTo.IsZero()}
+}
+
+// dropReplaced prepares the record live for [kv.Record.Put], which can remove only what a version vector covers. It returns live without
+// the other replaced versions, and that vector. It also decides whether the key's expiry stays. stamp is the write's timestamp.
+func (a *assigner) dropReplaced(live kv.Record, replaced replacement, stamp kv.HLC) (kv.Record, vclock.Clock) {
 	keepExpiry := live.Told() != 0 && live.HasUnrecordedExpiry(stamp)
-	keepExpiry = keepExpiry || in.missesExpiry(live)
-	rest, seen := in.dropOverwritten(in.dropConfirmed(live, keepExpiry), keepExpiry)
-	if in.protectsExpiry(live) && in.mayLeaveData(rest.Replace(func(v kv.Version) bool { return seen.Covers(v.Dot) })) {
-		return in.dropOverwritten(in.dropConfirmed(live, true), true)
+	keepExpiry = keepExpiry || a.missesExpiry(live)
+	rest, seen := a.dropOverwritten(a.dropConfirmed(live, keepExpiry), replaced, keepExpiry)
+	if a.protectsExpiry(live) && a.mayLeaveData(rest.Replace(func(v kv.Version) bool { return seen.Covers(v.Dot) })) {
+		return a.dropOverwritten(a.dropConfirmed(live, true), replaced, true)
 	}
 	return rest, seen
 }
@@ -143,24 +125,22 @@ func (in *Request) namesValues() bool { return in.Condition.IfMatch != nil }
 //  1. A client reads a value that expires in a minute.
 //  2. Another client renews the key for an hour, which leaves the ETag unchanged.
 //  3. The first client's put passes its condition, and restores the old time. The key expires early.
-func (in *Request) missesExpiry(r kv.Record) bool {
-	isUnseen := func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd && !in.Token.Seen.Covers(v.Dot) }
-	return in.namesValues() && !in.Overwrite && !in.Tombstone && len(in.Token.Seen) > 0 && slices.ContainsFunc(r.Live, isUnseen)
+func (a *assigner) missesExpiry(r kv.Record) bool {
+	isUnseen := func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd && !a.Token.Seen.Covers(v.Dot) }
+	return a.namesValues() && !a.Overwrite && !a.Tombstone && len(a.Token.Seen) > 0 && slices.ContainsFunc(r.Live, isUnseen)
 }
 
-// replacesAll reports whether the write replaces whatever is stored: it is an overwrite, or its condition
-// requires that the key has no value.
-func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAbsent }
-
-// dropOverwritten determines the versions that the write replaces. It returns base without some of them, and a version vector that
-// covers the others. Normally that is just the client's causal context. With keepExpiry, the expiry of the whole key stays.
-func (in *Request) dropOverwritten(base kv.Record, keepExpiry bool) (kv.Record, vclock.Clock) {
-	seen, upTo := in.replacedRange(base)
-	overwritten := func(v kv.Version) bool { return !upTo.IsZero() && !in.isSpared(v) }
+// dropOverwritten is [assigner.dropReplaced] once it is decided whether the expiry of the whole key stays.
+func (a *assigner) dropOverwritten(base kv.Record, replaced replacement, keepExpiry bool) (kv.Record, vclock.Clock) {
+	seen, upTo := replaced.seen, replaced.upTo
+	if replaced.all {
+		seen = seen.Merge(base.Clock)
+	}
+	overwritten := func(v kv.Version) bool { return !upTo.IsZero() && !a.isSpared(v) }
 	gone := func(v kv.Version) bool {
 		return (overwritten(v) || seen.Covers(v.Dot)) && (!keepExpiry || v.Value.Kind != kv.KindEnd)
 	}
-	switch splits := !in.isConfirmed && base.SplitsCounter(seen, upTo); {
+	switch splits := !a.isConfirmed && base.SplitsCounter(seen, upTo); {
 	case (!splits && !keepExpiry) || !base.Clock.Dominates(seen):
 		if !upTo.IsZero() {
 			base = base.Replace(overwritten)
@@ -168,41 +148,50 @@ func (in *Request) dropOverwritten(base kv.Record, keepExpiry bool) (kv.Record, 
 		return base, seen
 	case !splits:
 		return base.Replace(gone), nil
-	case in.winsOverIncrements():
+	case a.winsOverIncrements():
 		return base.Replace(func(v kv.Version) bool { return gone(v) || v.Value.Kind == kv.KindTotal }), nil
 	}
 	return base.ReplaceExceptCounter(gone), nil
 }
 
-// winsOverIncrements reports whether the write replaces a whole sum of increments if it cannot separate the older ones from the
-// concurrent ones. Other writes leave the whole counter.
-func (in *Request) winsOverIncrements() bool {
-	if in.Tombstone {
-		return in.Overwrite
+// mergePreRead returns the key's stored record, merged with the records from the pre-read.
+func (a *assigner) mergePreRead(stored message.SlotState) (kv.Record, error) {
+	base, found := stored.Records[0], a.PreRead
+	if found == nil {
+		return base, nil
 	}
-	return in.policy == bucket.LWW
+	if !base.Covers(found.Merged) && found.ReapNumber() < stored.Reap {
+		// Tombstones were garbage-collected after the other replicas were read, so merging their records
+		// could bring back deleted data.
+		return base, &message.StaleReapError{Number: stored.Reap}
+	}
+	return base.Merge(found.Merged), nil
 }
 
-// replacedRange returns a version vector and a time. The write replaces the versions that the first covers, and
-// those written up to the second, which may be zero.
-func (in *Request) replacedRange(base kv.Record) (seen vclock.Clock, upTo time.Time) {
-	if !in.namesValues() && !in.replacesAll() {
-		return in.Token.Seen, upTo
+// addMarkers adds to next what later merges must know about the write: that its TTL ends only its own value, that it hides concurrent
+// overwrites, and that it is a retry. live is the record before the write, whose new version is s with the given dot.
+func (a *assigner) addMarkers(live, next kv.Record, s *kv.Sibling, dot vclock.Dot) kv.Record {
+	if s.Expires != 0 && a.isUpgraded {
+		next = next.WithValueTTL(s.Stamp)
 	}
-	if in.isRetryableOverwrite() {
-		if in.needsMajority() { // it replaces what it has read, in dropConfirmed
-			return in.Token.Seen, upTo
-		}
-		if upTo = in.chooseOverwriteCutoff(); !upTo.IsZero() {
-			return in.Token.Seen, upTo
-		}
+	if a.mayHideRivals() {
+		next = next.WithOverwrite(dot)
 	}
-	return in.Token.Seen.Merge(base.Clock), upTo
+	return a.markRetry(a.replaceRetries(next.WithoutOverridden(live)))
+}
+
+// winsOverIncrements reports whether the write replaces a whole sum of increments if it cannot separate the older ones from the
+// concurrent ones. Other writes leave the whole counter.
+func (a *assigner) winsOverIncrements() bool {
+	if a.Tombstone {
+		return a.Overwrite
+	}
+	return a.policy == bucket.LWW
 }
 
 // checkCondition returns an error if the write's condition does not hold for values.
-func (in *Request) checkCondition(values []kv.Version) error {
-	c := in.Condition
+func (a *assigner) checkCondition(values []kv.Version) error {
+	c := a.Condition
 	if c.IsZero() {
 		return nil
 	}
@@ -211,7 +200,7 @@ func (in *Request) checkCondition(values []kv.Version) error {
 		return nil
 	}
 	e := &kv.Error{Code: kv.CodePrecondition, Message: failed + ": read the key again", Outcome: kv.NotApplied}
-	if !in.Fresh && !in.ReadAll {
+	if !a.IsFirstAttempt && !a.hasReadAll {
 		// A replica that did not reply may hold an earlier attempt of this write.
 		e.Outcome = kv.Unknown
 	}
@@ -239,27 +228,27 @@ func checkKeyLimits(key kv.Key, old, next kv.Record, maxSiblings int) error {
 	return nil
 }
 
-// tokenAfter returns the context token for the reply to a write. The token holds two version vectors.
+// tokenAfter returns the context for the reply to a write. The token holds two version vectors.
 //
 // Floor is what the client's later reads must include. It covers the whole record.
 //
 // Seen is what the client's next write replaces. It also covers the whole record, unless the record has a
 // visible value from another writer. The client has not seen that value, so Seen then stays as the client
 // sent it. Tombstones, and values that are expired or hidden, do not count as visible.
-func (in *Request) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock.Token {
-	t := vclock.Token{Seen: in.Token.Seen, Floor: r.Clock.Merge(in.Token.Floor)}
+func (a *assigner) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock.Token {
+	t := vclock.Token{Seen: a.Token.Seen, Floor: r.Clock.Merge(a.Token.Floor)}
 	hidden := r.ListHidden()
 	foreign := func(v kv.Version) bool {
 		// A put with the context of this write replaces the expiry that this write has kept for the key's other data.
-		if v.Value.Kind == kv.KindEnd && (in.Tombstone || in.mayLeaveData(r)) {
+		if v.Value.Kind == kv.KindEnd && (a.Tombstone || a.mayLeaveData(r)) {
 			isCarried := v.Dot == vclock.Dot{Actor: dot.Actor, Counter: dot.Counter + 1}
-			return !v.Value.Expired(now) && !isCarried && !in.Overwrite && !in.namesValues() && !in.Token.Seen.Covers(v.Dot)
+			return !v.Value.Expired(now) && !isCarried && !a.Overwrite && !a.namesValues() && !a.Token.Seen.Covers(v.Dot)
 		}
-		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !in.isOwnVersion(v, dot) && !slices.Contains(hidden, v.Dot)
+		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !a.isOwnVersion(v, dot) && !slices.Contains(hidden, v.Dot)
 	}
 	candidates := r.Live
-	if in.policy == bucket.LWW {
-		candidates = r.View(in.policy.IsLWW(), now).Values()
+	if a.policy == bucket.LWW {
+		candidates = r.View(a.policy.IsLWW(), now).Values()
 	}
 	if !slices.ContainsFunc(candidates, foreign) {
 		t.Seen = r.Clock
@@ -272,15 +261,54 @@ func (in *Request) isOwnVersion(v kv.Version, dot vclock.Dot) bool {
 	return v.Dot == dot || !in.WriteID.IsZero() && v.Value.WriteID == in.WriteID
 }
 
-func newSibling(in *Request, base kv.Record, now time.Time) kv.Sibling {
-	s := kv.ValueOf(in.Value)
-	s.N, s.Stamp, s.WriteID = uint8(in.MaxN), base.LatestStamp().Next(now), in.WriteID
-	s.ContentType, s.Meta = in.ContentType, in.Meta
-	if in.TTL > 0 {
-		s.Expires = cmp.Or(in.Expires, now.Add(in.TTL).UnixMilli())
+// newSibling returns the value or tombstone that the write stores.
+func (a *assigner) newSibling(base kv.Record, now time.Time) kv.Sibling {
+	s := kv.ValueOf(a.Value)
+	s.N, s.Stamp, s.WriteID = uint8(a.MaxN), base.LatestStamp().Next(now), a.WriteID
+	s.ContentType, s.Meta = a.ContentType, a.Meta
+	if a.TTL > 0 {
+		s.Expires = cmp.Or(a.Expires, now.Add(a.TTL).UnixMilli())
 	}
-	if in.Tombstone {
+	if a.Tombstone {
 		s.Kind, s.External, s.Inline = kv.KindTombstone, false, nil
 	}
 	return s
+}
+
+// setPut makes the new record of a put or delete the write's only change.
+func (rep *Replication) setPut(at message.SlotState, made *Assignment) error {
+	if err := rep.checkSpace(made.repeated); err != nil {
+		return err
+	}
+	blobs, err := made.neededBlobs(at.Records[0], rep.blobs)
+	if err != nil {
+		return err
+	}
+	rep.Assignment = *made
+	rep.changeBuffer[0] = message.RecordChange{
+		Slot: rep.slotBuffer[0], Record: made.record, Encoded: kv.AppendRecord(nil, made.record), Blobs: blobs, Dot: made.dot,
+	}
+	rep.Changes = rep.changeBuffer[:]
+	return nil
+}
+
+// checkInSync refuses a write whose effect depends on the stored record, if this node may have lost data. Another
+// replica may be able to serve it. An overwrite below a majority goes ahead with what it can read from the others.
+func (in *Request) checkInSync(old message.SlotState) error {
+	switch {
+	case old.InSync || in.fallbackFor != 0:
+		return nil
+	case !in.Condition.IsZero() || (in.Overwrite && in.needsMajority()):
+		return catchingUpError()
+	case in.Overwrite && !in.hasSearched:
+		return errUnseen
+	}
+	return nil
+}
+
+func catchingUpError() error {
+	return &kv.Error{
+		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+		Message: "the node has lost data and is still catching up, so it cannot coordinate overwrites or conditional writes: try again",
+	}
 }

@@ -48,12 +48,11 @@ func (d *testReplica) assign(in Request, at time.Time) (Assignment, error) {
 	in.MaxN = max(in.MaxN, 3)
 	in.Key = key
 	state := message.SlotState{Records: []kv.Record{d.record}, Session: 1, Reap: d.reap, InSync: true}
-	in.order = leaderless{}
-	in.Searched = in.Searched || in.isLongDelayed(at) // as if the other replicas had nothing to add
-	a, err := assignWrite(&in, state, d.mint, at)
+	in.hasSearched = in.hasSearched || in.isLongDelayed(at) // as if the other replicas had nothing to add
+	a, err := applyPut(&in, state, d.mint, at)
 	if errors.Is(err, errExpired) { // continue as if a quorum had confirmed the expiry, and had no items
 		in.PreRead, in.renewalQuorums = &read.Result{Tally: new(quorum.Tally)}, []quorum.Count{}
-		a, err = assignWrite(&in, state, d.mint, at)
+		a, err = applyPut(&in, state, d.mint, at)
 	}
 	if err == nil {
 		d.record = a.record
@@ -81,7 +80,7 @@ func (d *testReplica) values(at time.Time) []string {
 }
 
 func putOf(s string) Request {
-	return Request{Put: message.Put{Value: []byte(s)}, Fresh: true}
+	return Request{Put: message.Put{Value: []byte(s)}, IsFirstAttempt: true}
 }
 
 func TestAssignSiblingLimit(t *testing.T) {
@@ -114,7 +113,7 @@ func TestAssignSiblingLimit(t *testing.T) {
 
 func TestAssignObjectBytes(t *testing.T) {
 	var d testReplica
-	big := Request{Put: message.Put{Value: make([]byte, message.ObjectBytes/2)}, Fresh: true}
+	big := Request{Put: message.Put{Value: make([]byte, message.ObjectBytes/2)}, IsFirstAttempt: true}
 	d.mustAssign(t, big)
 	d.mustAssign(t, big)
 	_, err := d.assign(putOf("x"), baseTime)
@@ -136,16 +135,16 @@ func TestAssignSibling(t *testing.T) {
 		got.Checksum != kv.Checksum(in.Value) || got.WriteID != in.WriteID || got.ContentType != "a/b" || len(got.Meta) != 1 {
 		t.Errorf("the sibling does not match the request: %+v", got)
 	}
-	in = Request{Put: message.Put{Value: make([]byte, kv.InlineLimit+1)}, Fresh: true}
+	in = Request{Put: message.Put{Value: make([]byte, kv.InlineLimit+1)}, IsFirstAttempt: true}
 	a = d.mustAssign(t, in)
 	if v := a.record.Live[1].Value; !v.External || v.Inline != nil || v.Stamp <= got.Stamp {
 		t.Errorf("a large value must be external, with a later timestamp: %+v", v)
 	}
-	in = Request{Put: message.Put{Value: make([]byte, kv.InlineLimit)}, Fresh: true}
+	in = Request{Put: message.Put{Value: make([]byte, kv.InlineLimit)}, IsFirstAttempt: true}
 	if v := d.mustAssign(t, in).record.Live[2].Value; v.External {
 		t.Errorf("a value at the limit must be inline: %+v", v)
 	}
-	v := d.mustAssign(t, Request{Put: message.Put{Tombstone: true}, Fresh: true}).record.Live[3].Value
+	v := d.mustAssign(t, Request{Put: message.Put{Tombstone: true}, IsFirstAttempt: true}).record.Live[3].Value
 	if v.Kind != kv.KindTombstone || v.External || v.Length != 0 {
 		t.Errorf("wrong tombstone: %+v", v)
 	}
@@ -166,7 +165,7 @@ func TestTokenAfterWrite(t *testing.T) {
 		covers bool
 	}{
 		{"a value", putOf("old"), baseTime, false},
-		{"a tombstone", Request{Put: message.Put{Tombstone: true}, Fresh: true}, baseTime, true},
+		{"a tombstone", Request{Put: message.Put{Tombstone: true}, IsFirstAttempt: true}, baseTime, true},
 		{"a value that is about to expire", soon, baseTime.Add(time.Minute - time.Millisecond), false},
 		{"a value that has expired", soon, baseTime.Add(time.Minute), true},
 	} {
@@ -196,7 +195,7 @@ func TestTokenAfterWrite(t *testing.T) {
 func TestAssignmentBlobs(t *testing.T) {
 	var d testReplica
 	large := func(b byte) Request {
-		return Request{Put: message.Put{Value: slices.Repeat([]byte{b}, kv.InlineLimit+1)}, Fresh: true}
+		return Request{Put: message.Put{Value: slices.Repeat([]byte{b}, kv.InlineLimit+1)}, IsFirstAttempt: true}
 	}
 	first := d.mustAssign(t, large('a'))
 	second := d.mustAssign(t, large('b'))
@@ -245,7 +244,7 @@ func TestAssignIDs(t *testing.T) {
 			var d testReplica
 			in := putOf(tt.value)
 			in.WriteID = tt.before(&d)
-			in.Fresh = tt.fresh
+			in.IsFirstAttempt = tt.fresh
 			_, err := d.assign(in, baseTime.Add(tt.at))
 			var e *kv.Error
 			if tt.code == "" && err != nil || tt.code != "" && (!errors.As(err, &e) || e.Code != tt.code || e.Outcome != tt.outcome) {
@@ -343,7 +342,7 @@ func TestAssignConditions(t *testing.T) {
 		return kv.ETag(visible)
 	}
 	held.mustAssign(t, putOf("a"))
-	deleted.mustAssign(t, Request{Put: message.Put{Tombstone: true}, Fresh: true})
+	deleted.mustAssign(t, Request{Put: message.Put{Tombstone: true}, IsFirstAttempt: true})
 	for _, tt := range []struct {
 		name                 string
 		c                    message.Condition
@@ -383,13 +382,13 @@ func TestAssignConditions(t *testing.T) {
 		// Retry the conditional write. If the condition fails, the outcome may be not_applied only when all
 		// replicas were read, because an unread replica may have applied the first attempt.
 		in := putOf("b")
-		in.Condition, in.WriteID, in.Fresh = tt.c, held.newID(baseTime), false
-		for _, in.ReadAll = range []bool{false, true} {
+		in.Condition, in.WriteID, in.IsFirstAttempt = tt.c, held.newID(baseTime), false
+		for _, in.hasReadAll = range []bool{false, true} {
 			d := held
 			_, err := d.assign(in, baseTime)
 			var e *kv.Error
-			if errors.As(err, &e) && (e.Outcome == kv.NotApplied) != in.ReadAll {
-				t.Errorf("%s with ReadAll=%v: wrong outcome: %v", tt.name, in.ReadAll, err)
+			if errors.As(err, &e) && (e.Outcome == kv.NotApplied) != in.hasReadAll {
+				t.Errorf("%s with hasReadAll=%v: wrong outcome: %v", tt.name, in.hasReadAll, err)
 			}
 		}
 	}
@@ -425,7 +424,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 			in.N, in.W = 3, quorum.One
 			a, err := d.assign(in, baseTime)
 			if errors.Is(err, errUnseen) {
-				in.Searched = true
+				in.hasSearched = true
 				in.PreRead = &read.Result{Merged: replicas[0].record.Merge(replicas[1].record).Merge(replicas[2].record)}
 				a, err = d.assign(in, baseTime)
 			}
@@ -483,7 +482,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 			"write": func(t *rapid.T) {
 				d, s := anyReplica(), anyToken()
 				in := putOf(fmt.Sprint("v", len(used)))
-				in.Token, in.Fresh = s.Token, false
+				in.Token, in.IsFirstAttempt = s.Token, false
 				in.WriteID = replicas[0].newID(baseTime)
 				in.Overwrite = rapid.IntRange(0, 9).Draw(t, "overwrite") == 0
 				if visible, _ := d.record.Visible(baseTime); rapid.IntRange(0, 4).Draw(t, "condition") == 0 {
@@ -524,7 +523,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 func TestDeadlineInQueue(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 0)
 	defer cancel()
-	_, err := (&Replication{Context: ctx}).decideChanges(message.SlotState{})
+	_, err := (&leaderlessWrite{Context: ctx}).assignAndSend(message.SlotState{})
 	e, _ := errors.AsType[*kv.Error](message.FinishError(message.NotAssigned(err), message.Put{}, 2))
 	if e.Code != kv.CodeTimeout || e.Outcome != kv.NotApplied {
 		t.Errorf("got %+v, want a timeout that was not applied", e)

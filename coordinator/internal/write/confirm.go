@@ -8,9 +8,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// confirmVotes makes sure that a slow write's quorum includes no replica that has lost the write and can catch up without it.
+// confirmAcks makes sure that a slow write's quorum includes no replica that has lost the write and can catch up without it.
 // See "Requests in flight" in internal/recovery/DESIGN.md. If the local commit has succeeded, it waits for no other goroutine.
-func (rep *Replication) confirmVotes(ctx context.Context) error {
+func (rep *Replication) confirmAcks(ctx context.Context) error {
 	age := time.Since(rep.timing.begun) - rep.timing.queued
 	if age < fanout.VoteLifetime || rep.Request.Sloppy || rep.tally.Need() == 1 {
 		return nil
@@ -21,7 +21,7 @@ func (rep *Replication) confirmVotes(ctx context.Context) error {
 	voted := rep.Broadcast
 	rep.beginBroadcast(new(Broadcast), rep.Plan)
 	rep.sendAll()
-	err := rep.awaitQuorum(ctx)
+	err := rep.awaitBroadcast(ctx)
 	if err != nil && rep.commitsWithin(ctx, 0) { // the commit makes the first quorum safe after all
 		rep.Broadcast = voted
 		rep.countSelf(nil)

@@ -1,20 +1,23 @@
-// Package write coordinates a write: one replica gives the write its dot (its unique version in the key's
-// vector clock), and replicates the resulting records.
+// Package write coordinates a write: one replica gives the write its version, and replicates the resulting records.
 //
-// A leaderless put passes through these files, in this order:
+// [Writer.Admit] validates a leaderless write, and [Writer.Route] finds the replica that coordinates it. There [Writer.Coordinate] runs
+// five steps:
 //
-//   - request.go validates it ([Writer.Admit]).
-//   - routing.go finds the replica that coordinates it ([Writer.Route]), and hedging.go avoids a slow one.
-//   - coordinate.go lists the steps at that replica ([Writer.Coordinate]).
-//   - preread.go reads other replicas first, if the write depends on them. overwrite.go has the rules for overwrites, and
-//     largevalues.go fetches the large values that the read has found.
-//   - local.go applies it in one read-modify-write of the local store.
-//   - retry.go decides whether it is new, repeats an earlier attempt, or is refused.
-//   - assign.go computes the new record. For a mutation, mutator.go does.
-//   - replicate.go sends the record to the other replicas while the local commit runs, waits for w of them, and leaves hints.
+//  1. Check that w replicas are reachable (reachable.go).
+//  2. Read other replicas first, if the write depends on them ([preReader], in preread.go).
+//  3. Assign the version, inside the local store (queue.go). [assigner] computes the record of a put or delete (assign.go), and
+//     [mutator] those of a mutation (mutator.go). retry.go decides whether the write is new.
+//  4. Send the records to the other replicas, while the local commit runs (send.go). resend.go handles a failed send.
+//  5. Wait for w acknowledgments (acks.go).
 //
-// The files home*.go serve linearizable buckets, and a reader of the leaderless path can skip them. They build a home's
-// writes from the same parts. Where a shared part has to behave differently, it calls the request's [ordering].
+// The files home*.go serve linearizable buckets, and a reader of the leaderless path can skip them. A [HomeWrite] has its own step 3, and
+// shares the others.
+//
+// The package uses these terms:
+//   - A version is one value or tombstone in a record. Its dot identifies it.
+//   - An attempt is one sending of a write to a coordinator. Any but the first attempt is a retry.
+//   - A try is one pass of an attempt through the local store, which can refuse it until it has read more.
+//   - The pre-read is the read in step 2.
 //
 // Invariants:
 //   - Dots are assigned only inside the local store's serial order, and replicas are always sent whole

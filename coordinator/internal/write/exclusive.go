@@ -65,7 +65,7 @@ func (rep *Replication) awaitExclusive(ctx context.Context) error {
 		rep.hasRival.Store(false)
 		rep.beginBroadcast(new(Broadcast), rep.Plan)
 		rep.sendAll()
-		if err := rep.awaitQuorum(ctx); err != nil {
+		if err := rep.awaitBroadcast(ctx); err != nil {
 			return err
 		}
 	}
@@ -214,7 +214,7 @@ func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan,
 // write applies verb to every item that the attempt set. VerbAbandon marks the attempt as given up, and
 // VerbWithdraw removes its values.
 func (rep *Replication) followUp(verb message.Verb, lost *lostAttempt) Request {
-	in := Request{Put: rep.Request.Put, MaxN: rep.Request.MaxN, Fresh: true, lost: lost, order: leaderless{}}
+	in := Request{Put: rep.Request.Put, MaxN: rep.Request.MaxN, IsFirstAttempt: true, lost: lost}
 	in.WriteID, in.Ops = kv.WriteID{}, nil
 	in.Hedge = message.HedgeOff // no other replica would take it over from a stalled store
 	for i := range rep.Request.Ops {
@@ -225,12 +225,21 @@ func (rep *Replication) followUp(verb message.Verb, lost *lostAttempt) Request {
 	return in
 }
 
+// storeFollowUp stores a request from [Replication.followUp] on w replicas.
 func (rep *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Request) error {
-	next, err := rep.wr.assignVersion(ctx, pl, in, readPlan{})
-	if err == nil && len(next.Changes) > 0 {
-		_, err = next.Run(ctx)
+	var next *leaderlessWrite
+	pre := rep.wr.newPreReader(&in, pl)
+	err := pre.repeatUntilAssigned(ctx, func() error {
+		next = rep.wr.newLeaderlessWrite(ctx, &pre)
+		if err := next.enqueue(pl, next.assignAndSend); err != nil {
+			return err
+		}
+		return next.sleepUntilAcks()
+	})
+	if err != nil || len(next.Changes) == 0 {
+		return err
 	}
-	return err
+	return next.CollectAcks(ctx)
 }
 
 // holdsAbandonMarkers reports whether w replicas have recorded that a set-if-absent write gave up after

@@ -24,16 +24,16 @@ import (
 var errExpired = errors.New("the key has expired on this replica")
 
 // searchForRenewal makes q, the read that precedes the write, ask all replicas, and count the key's items.
-func (wr *Writer) searchForRenewal(ctx context.Context, in *Request, q *read.Request) error {
-	defaults, err := wr.pool.ResolveOptions(in.Key, message.Options{N: in.N})
+func (pre *preReader) searchForRenewal(ctx context.Context, q *read.Request) error {
+	defaults, err := pre.pool.ResolveOptions(pre.Key, message.Options{N: pre.N})
 	if err != nil {
 		return err
 	}
-	in.renewalQuorums = []quorum.Count{in.W.ReadQuorum(in.N), defaults.W.ReadQuorum(in.N)}
-	q.ItemQuery = in.ItemsToRead()
+	pre.renewalQuorums = []quorum.Count{pre.W.ReadQuorum(pre.N), defaults.W.ReadQuorum(pre.N)}
+	q.ItemQuery = pre.ItemsToRead()
 	q.ItemQuery.Counts = message.ItemKinds
-	q.CountSelf, q.Hedge, q.Linger = 0, message.HedgeAll, fanout.ReplicaDelay(ctx, wr.pool.RoundTripAcross())
-	if !slices.ContainsFunc(in.renewalQuorums, func(c quorum.Count) bool { return c != quorum.Quorum }) {
+	q.CountSelf, q.Hedge, q.Linger = 0, message.HedgeAll, fanout.ReplicaDelay(ctx, pre.pool.RoundTripAcross())
+	if !slices.ContainsFunc(pre.renewalQuorums, func(c quorum.Count) bool { return c != quorum.Quorum }) {
 		q.Linger /= 4 // the write can do without the slow replicas
 	}
 	return nil
@@ -67,27 +67,29 @@ func (in *Request) WithoutEnded(own kv.Record, now kv.HLC) kv.Record {
 // The TTL of a value of release 0.8 must not hide a concurrent value that the replies lack, so it is recorded only if the key
 // has items, or if last write wins would hide that value anyway.
 //
-// If the expiry is not recorded, [Request.dropOverwritten] keeps the sibling that sets it.
-func (leaderless) recordExpiry(in *Request, base kv.Record, stamp kv.HLC) (kv.Record, error) {
+// If the expiry is not recorded, [assigner.dropOverwritten] keeps the sibling that sets it.
+func (a *assigner) recordExpiry(base kv.Record, stamp kv.HLC) (kv.Record, error) {
 	if !base.HasUnrecordedExpiry(stamp) {
 		return base, nil
 	}
-	hidesNothing := in.policy == bucket.LWW && (in.Overwrite || !in.Tombstone)
+	hidesNothing := a.policy == bucket.LWW && (a.Overwrite || !a.Tombstone)
 	switch {
+	case a.isAtHome: // the home has all writes of the key, so it need not search for a renewal
+		return kv.Author{Stamp: stamp, Siblings: a.policy == bucket.Siblings, Home: true}.Lives(kv.Item{}, base), nil
 	case base.Plain() && base.Over(stamp) == 0: // only values have ended, and nothing else depends on them
 		return base, nil
-	case in.isLinked: // another cluster may hold a renewal
+	case a.isLinked: // another cluster may hold a renewal
 		return base, nil
-	case in.W.IsLocal() || in.Sloppy: // the write should not wait for other zones, and any fallback node may hold a renewal
+	case a.W.IsLocal() || a.Sloppy: // the write should not wait for other zones, and any fallback node may hold a renewal
 		return base, nil
-	case in.renewalQuorums == nil:
+	case a.renewalQuorums == nil:
 		return base, errExpired
-	case in.checkExpiryConfirmed() != nil:
+	case a.checkExpiryConfirmed() != nil:
 		return base, nil //nolint:nilerr // a put succeeds without recording the expiry
-	case !hidesNothing && !in.PreRead.MayHaveItems():
-		return in.WithoutEnded(base, stamp).ConcludeExplicit(stamp), nil
+	case !hidesNothing && !a.PreRead.MayHaveItems():
+		return a.WithoutEnded(base, stamp).ConcludeExplicit(stamp), nil
 	}
-	return kv.Author{Stamp: stamp, Siblings: in.policy == bucket.Siblings}.Lives(kv.Item{}, base), nil
+	return kv.Author{Stamp: stamp, Siblings: a.policy == bucket.Siblings}.Lives(kv.Item{}, base), nil
 }
 
 // applyUnlessRenewed is [mutator.applyAttempt], but fails if the result depends on an expiry that is not confirmed. Unlike

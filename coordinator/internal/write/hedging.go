@@ -89,7 +89,7 @@ func (wr *Writer) chooseQueueLimit(ctx context.Context, p *message.Put, pl quoru
 // acceptMove reports whether a is the first attempt of a write that may move, and was refused as overloaded. Its replica then becomes the
 // last candidate, because it may still be the only one that can coordinate the write.
 func (r *router) acceptMove(pl quorum.Plan, a attempt) bool {
-	if r.hasMoved || a.From.node != r.firstAt || !isOverloaded(a.Err) || !mayMove(&r.put, pl) {
+	if r.hasMoved || a.From.node != r.triedFirst || !isOverloaded(a.Err) || !mayMove(&r.put, pl) {
 		return false
 	}
 	r.hasMoved, r.candidates = true, append(r.candidates, a.From)

@@ -23,7 +23,7 @@ func (in *Request) groupKeys() []kv.Key {
 			keys = append(keys, key)
 		}
 	}
-	for _, p := range in.AtHome.GroupChanges {
+	for _, p := range in.GroupChanges {
 		add(p.Key)
 		for i := range p.Ops {
 			if p.Ops[i].Item.Kind != 0 {
@@ -36,7 +36,7 @@ func (in *Request) groupKeys() []kv.Key {
 
 // applyAll applies the operations of a write, which changes either one key or several keys atomically.
 func (m *mutator) applyAll(held []kv.Record) (next []mutatedRecord, done []message.OpDone, err error) {
-	if m.AtHome.GroupChanges == nil {
+	if m.GroupChanges == nil {
 		return m.applyOps(held)
 	}
 	next = make([]mutatedRecord, len(held))
@@ -44,7 +44,7 @@ func (m *mutator) applyAll(held []kv.Record) (next []mutatedRecord, done []messa
 		next[i].record = held[i]
 	}
 	at := 1
-	for _, change := range m.AtHome.GroupChanges {
+	for _, change := range m.GroupChanges {
 		indexes := []int{0}
 		if change.Key != m.Key {
 			indexes[0] = at
@@ -67,7 +67,7 @@ func (m *mutator) applyAll(held []kv.Record) (next []mutatedRecord, done []messa
 // the slices held (before the write) and next (after it).
 func (m *mutator) applyChange(change Change, held []kv.Record, next []mutatedRecord, indexes []int) error {
 	req := *m.Request
-	req.Key, req.Ops, req.AtHome.GroupChanges = change.Key, change.Ops, nil
+	req.Key, req.Ops, req.GroupChanges = change.Key, change.Ops, nil
 	one := mutator{Request: &req, author: m.author}
 	before := make([]kv.Record, len(indexes))
 	for i, at := range indexes {

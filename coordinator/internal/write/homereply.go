@@ -18,16 +18,16 @@ import (
 // FindReply returns the reply that an earlier attempt at a procedure has stored in own, the record of its key. If there is none, an
 // error says that the procedure must not run. retry may be nil.
 func FindReply(pool *fanout.Pool, id kv.WriteID, retry *message.RetryInfo, own kv.Record) (reply []byte, ok bool, err error) {
-	in := Request{
-		Fresh: !retry.MayHaveRunUnticketed(), ClockOffset: pool.Clock.Ahead(), AtHome: HomeFields{ReplyID: id, Ticket: retry.GetTicket()},
-	}
+	in := Step{ReplyID: id, Ticket: retry.GetTicket()}
+	in.isAtHome, in.IsFirstAttempt, in.ClockOffset = true, !retry.MayHaveRunUnticketed(), pool.Clock.Ahead()
+	in.updateClientID()
 	reply, found, err := in.findReply(pool, id, own)
 	return reply, found >= 0, err
 }
 
 // findReply returns the reply that an earlier attempt has stored, and the index of its record. If there is none, the index is -1, and
 // an error says that the request must not run.
-func (in *Request) findReply(pool *fanout.Pool, id kv.WriteID, records ...kv.Record) (reply []byte, at int, err error) {
+func (in *Step) findReply(pool *fanout.Pool, id kv.WriteID, records ...kv.Record) (reply []byte, at int, err error) {
 	for i := range records {
 		if reply, ok := records[i].Answered(id); ok {
 			return reply, i, nil
@@ -46,8 +46,8 @@ func (in *Request) findReply(pool *fanout.Pool, id kv.WriteID, records ...kv.Rec
 }
 
 // findTicket returns the reply that a ledger in r has for the request, or nil. The error says that the request must not run.
-func (in *Request) findTicket(pool *fanout.Pool, r *kv.Record) ([]byte, error) {
-	t := in.AtHome.Ticket
+func (in *Step) findTicket(pool *fanout.Pool, r *kv.Record) ([]byte, error) {
+	t := in.Ticket
 	if t == nil {
 		return nil, nil
 	}
@@ -79,34 +79,35 @@ func decodeRefusal(reply []byte) error {
 	return &kv.Error{Code: cmp.Or(kv.Code(code), kv.CodePrecondition), Outcome: kv.NotApplied, Final: true, Message: refusedBefore}
 }
 
-// assignOnce is assignWrite at a home. It also recognizes an earlier attempt whose id the record has forgotten, or that was refused.
-func (rep *Replication) assignOnce(at message.SlotState) (Assignment, error) {
-	in, own, now := &rep.Request, at.Records[0], rep.wr.pool.Clock.Time()
+// applyPutOnce is applyPut at a home. It also recognizes an earlier attempt whose id the record has forgotten, or that was refused.
+func (hw *HomeWrite) applyPutOnce(at message.SlotState) (Assignment, error) {
+	in, own, now := &hw.Step, at.Records[0], hw.wr.pool.Clock.Time()
 	if len(own.Attempts(in.WriteID)) > 0 {
-		return assignWrite(in, at, rep.wr.newActor, now)
+		return applyPut(hw.Request, at, hw.wr.newActor, now)
 	}
 	byID, _ := own.Answered(in.WriteID)
-	reply, err := in.findTicket(rep.wr.pool, &own)
+	reply, err := in.findTicket(hw.wr.pool, &own)
 	if err := cmp.Or(decodeRefusal(byID), decodeRefusal(reply), err); err != nil {
 		return Assignment{}, err
 	}
 	if reply == nil {
-		return assignWrite(in, at, rep.wr.newActor, now)
+		return applyPut(hw.Request, at, hw.wr.newActor, now)
 	}
 	dot, err := decodeDot(reply)
-	made := Assignment{record: own, dot: dot, token: in.tokenAfter(own, dot, now), repeated: true, reap: at.Reap}
+	a := assigner{Request: hw.Request}
+	made := Assignment{record: own, dot: dot, token: a.tokenAfter(own, dot, now), repeated: true, reap: at.Reap}
 	made.token.Reap = read.TokenReap(in.Token.Reap == read.NeverReaped, max(at.Reap, in.Token.Reap))
 	return made, err
 }
 
 // encodeDot returns the reply that a put or delete leaves in its ledger, if it has a ticket. The reply has the form of a mutation's, in
 // which garbage collection sees no data to erase.
-func (in *Request) encodeDot(d vclock.Dot) []kv.Reply {
-	if in.AtHome.Ticket == nil {
+func (in *Step) encodeDot(d vclock.Dot) []kv.Reply {
+	if in.Ticket == nil {
 		return nil
 	}
 	done := message.PutResult{Ops: []message.OpDone{{Number: kv.Number{Whole: int64(d.Actor)}}}, Expiry: int64(d.Counter)}
-	return []kv.Reply{{Ticket: in.AtHome.Ticket, Data: message.AppendOpResults(make([]byte, 0, 24), done)}}
+	return []kv.Reply{{Ticket: in.Ticket, Data: message.AppendOpResults(make([]byte, 0, 24), done)}}
 }
 
 func decodeDot(reply []byte) (vclock.Dot, error) {

@@ -25,7 +25,7 @@ func (in *Request) listsIncrements() bool {
 // An earlier increment stays listed until it has reached a majority, because its retry may succeed without this node, and then be
 // deleted. If it may have been retried, it stays until all replicas have its receipt, because both attempts can reach a majority.
 func (rep *Replication) listIncrements(base []kv.Record, next []mutatedRecord) {
-	in, wr := &rep.Request, rep.wr
+	in, wr := rep.Request, rep.wr
 	if !in.listsIncrements() {
 		return
 	}
@@ -56,7 +56,7 @@ func (rep *Replication) listIncrements(base []kv.Record, next []mutatedRecord) {
 
 // confirmIncrements is called once w replicas have stored the write. The next increment may then drop it from the lists.
 func (rep *Replication) confirmIncrements() {
-	if in, unconfirmed := &rep.Request, &rep.wr.unconfirmed; in.listsIncrements() {
+	if in, unconfirmed := rep.Request, &rep.wr.unconfirmed; in.listsIncrements() {
 		write := keyedWrite{in.WriteID, in.Key.Hash()}
 		unconfirmed.Lock()
 		defer unconfirmed.Unlock()
@@ -67,7 +67,7 @@ func (rep *Replication) confirmIncrements() {
 // correctSums takes duplicates of retried increments out of the numbers that a stored mutation returns. The write has succeeded, so
 // it uses whatever receipts it can get.
 func (rep *Replication) correctSums(ctx context.Context, done []message.OpDone) {
-	in := &rep.Request
+	in := rep.Request
 	var retries read.RetriedIncrements
 	for i := range rep.Changes {
 		change := &rep.Changes[i]

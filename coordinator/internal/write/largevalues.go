@@ -18,38 +18,44 @@ import (
 // holders may fail after they have replied to the read. The write then goes on as if they had failed a moment earlier: it reads again
 // without them. That read still needs its quorum, if it has one.
 
-// fetchBlobs appends the large values with the given dots to blobs. It plans another read if one of them was replaced meanwhile,
-// or if the write can do without its holders.
-func (wr *Writer) fetchBlobs(
-	ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan, blobs []kv.Blob, dots []vclock.Dot,
-) ([]kv.Blob, error) {
-	for _, d := range dots {
-		var b kv.Blob
-		err := wr.copyOrPlanRead(ctx, pl, in, plan, d, func(ctx context.Context) (err error) {
-			b, err = wr.reader.FetchBlob(ctx, in.Key, in.PreRead, d)
-			return err
-		})
-		if errors.Is(err, read.ErrValueReplaced) && plan.hasRead {
-			plan.isDue = true
-		} else if err != nil {
-			return nil, message.NotStarted(err)
-		}
-		if plan.isDue {
-			break
-		}
-		blobs = append(blobs, b)
+func newBlobs(in *Request) []kv.Blob {
+	if in.Tombstone || len(in.Value) <= kv.InlineLimit || len(in.Ops) > 0 {
+		return nil
 	}
-	return blobs, nil
+	return []kv.Blob{{Data: in.Value}} // the blob's dot (version) stays zero until the write is assigned one
 }
 
-// findRarestLargeValue returns the large value in PreRead that has the fewest holders and is not on the node self, or the zero dot.
-func (in *Request) findRarestLargeValue(self kv.NodeID) (rarest vclock.Dot) {
+// fetchBlobs appends the large values with the given dots to pre.blobs. It plans another read if one of them was replaced meanwhile,
+// or if the write can do without its holders.
+func (pre *preReader) fetchBlobs(ctx context.Context, dots []vclock.Dot) error {
+	for _, d := range dots {
+		var b kv.Blob
+		err := pre.copyOrPlanRead(ctx, d, func(ctx context.Context) (err error) {
+			b, err = pre.reader.FetchBlob(ctx, pre.Key, pre.PreRead, d)
+			return err
+		})
+		if errors.Is(err, read.ErrValueReplaced) && pre.hasRead {
+			pre.isDue = true
+		} else if err != nil {
+			return message.NotStarted(err)
+		}
+		if pre.isDue {
+			break
+		}
+		pre.blobs = append(pre.blobs, b)
+	}
+	return nil
+}
+
+// findRarestLargeValue returns the large value in PreRead that has the fewest holders and is not on this node, or the zero dot.
+func (pre *preReader) findRarestLargeValue() (rarest vclock.Dot) {
 	fewest := 0
-	for _, v := range in.PreRead.Merged.Live {
+	for _, v := range pre.PreRead.Merged.Live {
 		if !v.Value.External {
 			continue
 		}
-		if holders := in.PreRead.ListHolders(in.Key, v.Dot); !slices.Contains(holders, self) && (rarest.IsZero() || len(holders) < fewest) {
+		holders := pre.PreRead.ListHolders(pre.Key, v.Dot)
+		if !slices.Contains(holders, pre.pool.Self) && (rarest.IsZero() || len(holders) < fewest) {
 			rarest, fewest = v.Dot, len(holders)
 		}
 	}
@@ -58,53 +64,53 @@ func (in *Request) findRarestLargeValue(self kv.NodeID) (rarest vclock.Dot) {
 
 // mayExcludeHolders reports whether a write can succeed if its read leaves out replicas. It cannot if it needs all of them, or must
 // learn from them whether it was applied before or whether its key has expired.
-func (in *Request) mayExcludeHolders(plan *readPlan) bool {
-	needsAll := in.W.Overlaps(quorum.One, in.N) && !in.W.ByZone() && !in.Sloppy
-	confirmsExpiry := len(in.Ops) > 0 && in.renewalQuorums != nil
-	return plan.hasRead && in.order == (leaderless{}) && !needsAll && plan.refusal == nil && !confirmsExpiry && !in.isMinorityRetry()
+func (pre *preReader) mayExcludeHolders() bool {
+	needsAll := pre.W.Overlaps(quorum.One, pre.N) && !pre.W.ByZone() && !pre.Sloppy
+	confirmsExpiry := len(pre.Ops) > 0 && pre.renewalQuorums != nil
+	return pre.hasRead && !pre.isAtHome && !needsAll && pre.refusal == nil && !confirmsExpiry && !pre.isMinorityRetry()
 }
 
 // copyOrPlanRead runs transfer, which copies the large value d unless d is zero. If that fails and the value's holders are disconnected
 // or too slow, it plans a read without them and returns nil. An error with another cause then recurs after that read.
-func (wr *Writer) copyOrPlanRead(
-	ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan, d vclock.Dot, transfer func(context.Context) error,
-) error {
-	if d.IsZero() || !in.mayExcludeHolders(plan) {
+func (pre *preReader) copyOrPlanRead(ctx context.Context, d vclock.Dot, transfer func(context.Context) error) error {
+	if d.IsZero() || !pre.mayExcludeHolders() {
 		return transfer(ctx)
 	}
-	holders := slices.DeleteFunc(in.PreRead.ListHolders(in.Key, d), func(id kv.NodeID) bool { return id == wr.pool.Self })
-	without := plan.query
+	holders := slices.DeleteFunc(pre.PreRead.ListHolders(pre.Key, d), func(id kv.NodeID) bool { return id == pre.pool.Self })
+	without := pre.query
 	without.Excluded = slices.Concat(without.Excluded, holders)
-	isCanceled, err := wr.hedgeTransfer(ctx, pl, *in, without, d, transfer)
+	isCanceled, err := pre.hedgeTransfer(ctx, without, d, transfer)
 	if !isCanceled {
-		holders = slices.DeleteFunc(holders, wr.pool.Replicas.Connected)
+		holders = slices.DeleteFunc(holders, pre.pool.Replicas.Connected)
 	}
 	if err == nil || ctx.Err() != nil || len(holders) == 0 {
 		return err
 	}
-	plan.query.Excluded, plan.isDue = slices.Concat(plan.query.Excluded, holders), true
+	pre.query.Excluded, pre.isDue = slices.Concat(pre.query.Excluded, holders), true
 	return nil
 }
 
 // hedgeTransfer runs transfer, and after half of the remaining time also tries the read q. A slow link looks like a lost node, so the
 // transfer is canceled only if that read shows that the write can do without the value d.
-func (wr *Writer) hedgeTransfer(
-	ctx context.Context, pl quorum.Plan, in Request, q read.Request, d vclock.Dot, transfer func(context.Context) error,
+func (pre *preReader) hedgeTransfer(
+	ctx context.Context, q read.Request, d vclock.Dot, transfer func(context.Context) error,
 ) (isCanceled bool, err error) {
 	if q.ItemQuery != nil {
 		items := *q.ItemQuery // each read sets its clock, and the transfer may read too
 		q.ItemQuery = &items
 	}
 	q.CountSelf = 0 // the key's expiry may be in the local record alone
+	hedger := *pre  // the transfer may change pre
+
 	var hedge sync.WaitGroup
 	defer hedge.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	hedge.Go(func() {
-		if deadline, ok := ctx.Deadline(); !ok || wr.pool.Sleep(ctx, time.Until(deadline)/2) != nil {
+		if deadline, ok := ctx.Deadline(); !ok || hedger.pool.Sleep(ctx, time.Until(deadline)/2) != nil {
 			return
 		}
-		if found, err := wr.readBeforeWrite(ctx, pl, &in, q); err == nil && in.canDoWithout(d, &found, wr.pool.Clock.Now()) {
+		if found, err := hedger.collectReplies(ctx, q); err == nil && hedger.canDoWithout(d, &found, hedger.pool.Clock.Now()) {
 			cancel()
 		}
 	})
@@ -114,7 +120,58 @@ func (wr *Writer) hedgeTransfer(
 
 // canDoWithout reports whether a write can build on found, a read that has left out the holders of the large value d. It cannot if
 // another replica has that value too. Nor can a mutation of a key that seems to have expired, because the holders may have renewed it.
-func (in *Request) canDoWithout(d vclock.Dot, found *read.Result, now kv.HLC) bool {
-	mustConfirmExpiry := len(in.Ops) > 0 && found.Merged.HasUnrecordedExpiry(now)
-	return len(found.ListHolders(in.Key, d)) == 0 && !mustConfirmExpiry
+func (pre *preReader) canDoWithout(d vclock.Dot, found *read.Result, now kv.HLC) bool {
+	mustConfirmExpiry := len(pre.Ops) > 0 && found.Merged.HasUnrecordedExpiry(now)
+	return len(found.ListHolders(pre.Key, d)) == 0 && !mustConfirmExpiry
+}
+
+// neededBlobs returns the large values that must be stored along with the new record: those that a.record
+// refers to and old does not. It takes their bytes from fetched. The value being written has no dot in
+// fetched yet, and gets a.dot.
+func (a Assignment) neededBlobs(old kv.Record, fetched []kv.Blob) ([]kv.Blob, error) {
+	var out []kv.Blob
+	var missing []vclock.Dot
+	for _, v := range a.record.Live {
+		if !v.Value.External || old.Holds(v.Dot) {
+			continue
+		}
+		i := slices.IndexFunc(fetched, func(b kv.Blob) bool { return b.Dot == v.Dot || b.Dot.IsZero() && v.Dot == a.dot })
+		if i < 0 {
+			missing = append(missing, v.Dot)
+			continue
+		}
+		out = append(out, kv.Blob{Dot: v.Dot, Data: fetched[i].Data})
+	}
+	if len(missing) > 0 {
+		return nil, &message.MissingBlobsError{Dots: missing}
+	}
+	return out, nil
+}
+
+// findExternal returns the bytes of v, a large value in the given record, if one of the write's operations carries
+// them. The checksum alone would not do, because a client can choose two values that have the same.
+func (in *Request) findExternal(record kv.Key, v kv.Version) ([]byte, bool) {
+	if in.externals == nil { // index all values once, since a write may bring thousands
+		in.externals = make(map[kv.Key]*message.Op)
+		changes := in.GroupChanges
+		if changes == nil {
+			changes = []Change{{Key: in.Key, Ops: in.Ops}}
+		}
+		for _, change := range changes {
+			for i := range change.Ops {
+				if op := &change.Ops[i]; max(len(op.Value), len(op.NameTail)) > kv.InlineLimit {
+					in.externals[op.Item.Of(change.Key)] = op
+				}
+			}
+		}
+	}
+	op := in.externals[record]
+	if op == nil {
+		return nil, false
+	}
+	value := op.Value
+	if kv.IsNameTail(v) {
+		value = []byte(op.NameTail)
+	}
+	return value, uint64(len(value)) == v.Value.Length && kv.Checksum(value) == v.Value.Checksum
 }

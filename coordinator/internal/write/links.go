@@ -15,7 +15,7 @@ import (
 // checkLinks applies the rules of the bucket's links in the store's commit order. The node that admitted the write may not have
 // known of a new link, whose check of the existing data misses everything that is committed later.
 func (rep *Replication) checkLinks() error {
-	in, findMode := &rep.Request, rep.wr.pool.FindLinkMode
+	in, findMode := rep.Request, rep.wr.pool.FindLinkMode
 	if findMode == nil {
 		return nil
 	}

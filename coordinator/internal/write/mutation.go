@@ -14,7 +14,7 @@ type Mutation struct {
 	Key          kv.Key
 	Ops          []message.Op // 1 to MaxOps operations, each on a different collection item
 	WriteID      kv.WriteID
-	First        bool // no earlier attempt under WriteID can have been applied: see [message.Put]
+	FirstAttempt bool // no earlier attempt under WriteID can have been applied: see [message.Put]
 	Precondition message.Precondition
 	NoDefaultTTL bool // the bucket's default TTL does not apply: see [message.Put]
 	// TTL, unless it is zero, replaces the expiry of the whole key atomically with Ops. It counts from when they
@@ -43,7 +43,7 @@ type MutationResult struct {
 // ToPut converts the mutation into a [message.Put], the form in which it is routed and forwarded.
 func (m Mutation) ToPut() message.Put {
 	return message.Put{
-		Options: m.Options, Key: m.Key, Ops: m.Ops, WriteID: m.WriteID, FirstAttempt: m.First, Precondition: m.Precondition,
+		Options: m.Options, Key: m.Key, Ops: m.Ops, WriteID: m.WriteID, FirstAttempt: m.FirstAttempt, Precondition: m.Precondition,
 		NoDefaultTTL: m.NoDefaultTTL, TTL: m.TTL, RenewsKey: m.TTL != 0,
 	}
 }

@@ -28,7 +28,7 @@ func (in *Request) needsMajority() bool { return !in.Sloppy && in.W.IsMajority(i
 
 // isMajorityOverwrite is false at a home, which holds every committed version itself.
 func (in *Request) isMajorityOverwrite() bool {
-	return in.Overwrite && len(in.Ops) == 0 && in.AtHome.Home == nil && in.needsMajority()
+	return in.Overwrite && len(in.Ops) == 0 && !in.isAtHome && in.needsMajority()
 }
 
 // mayHideRivals reports whether the write's value gets the flag of [kv.Record.WithOverwrite]. A context or a condition
@@ -41,7 +41,7 @@ func (in *Request) mayHideRivals() bool {
 // isRetryableOverwrite reports whether the write is an overwrite that may have several attempts, and has no condition that names
 // what it replaces.
 func (in *Request) isRetryableOverwrite() bool {
-	return in.Overwrite && len(in.Ops) == 0 && !in.namesValues() && !in.Condition.IfAbsent && in.order.mayArriveLate(in.WriteID)
+	return in.Overwrite && len(in.Ops) == 0 && !in.namesValues() && !in.Condition.IfAbsent && in.mayArriveLate()
 }
 
 // replacesValue reports whether a mutation sets or removes the key's value, without building on the old one.
@@ -53,14 +53,14 @@ func (in *Request) replacesValue() bool {
 
 // isMajorityValueChange reports whether the write is a mutation that acts like a majority overwrite.
 func (in *Request) isMajorityValueChange() bool {
-	return in.replacesValue() && !in.createsValue() && in.AtHome.Home == nil && in.needsMajority()
+	return in.replacesValue() && !in.createsValue() && !in.isAtHome && in.needsMajority()
 }
 
 // errUnconfirmedValues says that a mutation must read again, and confirm that read as an overwrite does.
 var errUnconfirmedValues = errors.New("the replicas hold different values")
 
 // checkValuesSettled lets a mutation replace the key's values in base only if the replicas that it has read all hold them,
-// as does the local record held. That is the usual case, which saves the steps of [Writer.confirmRead].
+// as does the local record held. That is the usual case, which saves the steps of [preReader.confirmRead].
 func (in *Request) checkValuesSettled(held, base kv.Record) error {
 	if !in.isMajorityValueChange() || in.WriteID.IsZero() || in.confirmsValues || len(base.Attempts(in.WriteID)) > 0 {
 		return nil
@@ -91,46 +91,46 @@ func (in *Request) checkValuesSettled(held, base kv.Record) error {
 //
 // With both steps, an overwrite replaces only writes that a majority knew before it, and that order has no cycles. A
 // delete needs them too, or a cycle through it could keep a deleted value.
-func (wr *Writer) confirmRead(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) error {
-	found, now := in.PreRead, wr.pool.Clock.Time()
+func (pre *preReader) confirmRead(ctx context.Context, q read.Request) error {
+	found, now := pre.PreRead, pre.pool.Clock.Time()
 	switch {
-	case (!in.isRetryableOverwrite() && !in.confirmsValues) || len(found.Merged.Live) == 0 || len(found.Merged.Attempts(in.WriteID)) > 0:
+	case (!pre.isRetryableOverwrite() && !pre.confirmsValues) || len(found.Merged.Live) == 0 || len(found.Merged.Attempts(pre.WriteID)) > 0:
 		return nil
-	case in.needsMajority() && isUnanimous(found, pl, wr.pool.Self):
-		in.isConfirmed = true
+	case pre.needsMajority() && isUnanimous(found, pre.pl, pre.pool.Self):
+		pre.isConfirmed = true
 		return nil
-	case in.needsMajority():
-	case slices.ContainsFunc(found.Merged.Live, in.isSpared) && in.mayWaitForAll(now), in.looksOvertaken(found.Merged, now):
+	case pre.needsMajority():
+	case slices.ContainsFunc(found.Merged.Live, pre.isSpared) && pre.mayWaitForAll(now), pre.looksOvertaken(found.Merged, now):
 		// Below a majority, only all replicas together can show that the write was never acknowledged.
 		q = q.BestEffort()
-		if q.Need, q.Sloppy, q.Suffices = quorum.All, false, nil; !in.mayBeLate(found.Merged, now) {
-			q = wr.reader.LimitToPrompt(pl, q)
+		if q.Need, q.Sloppy, q.Suffices = quorum.All, false, nil; !pre.mayBeLate(found.Merged, now) {
+			q = pre.reader.LimitToPrompt(pre.pl, q)
 		}
 	default:
 		return nil
 	}
-	again, err := wr.writeBackAndRead(ctx, pl, in, q)
+	again, err := pre.writeBackAndRead(ctx, q)
 	if err != nil {
 		return message.NotStarted(err)
 	}
-	if len(again.Merged.Attempts(in.WriteID)) > 0 {
-		again.Kinds, in.PreRead = found.Kinds, &again
+	if len(again.Merged.Attempts(pre.WriteID)) > 0 {
+		again.Kinds, pre.PreRead = found.Kinds, &again
 		return nil
 	}
-	in.isConfirmed = in.needsMajority() || in.rulesOutAcknowledgment(&again, now)
-	return in.CheckID(again.Merged, wr.pool.Clock.Time())
+	pre.isConfirmed = pre.needsMajority() || pre.rulesOutAcknowledgment(&again, now)
+	return pre.CheckID(again.Merged, pre.pool.Clock.Time())
 }
 
 // rulesOutAcknowledgment reports whether a read of all replicas, which has not found the write's ID, lets a write below a majority
 // replace its whole PreRead. It does not if a sloppy write meets a version from after its forwarding, because a fallback node may have
 // acknowledged the write in between. A prompt forward is exempt: the nodes' clocks differ slightly, and a delete must remove the value
 // that its client has just written.
-func (in *Request) rulesOutAcknowledgment(all *read.Result, now time.Time) bool {
-	isOvertaken := isAfter(in.PreRead.Merged.LatestStamp(), in.forwardedAt) && now.Sub(in.forwardedAt) >= overtakingTime
-	return all.Tally.Progress() == quorum.Reached && (!in.Sloppy || !isOvertaken)
+func (pre *preReader) rulesOutAcknowledgment(all *read.Result, now time.Time) bool {
+	isOvertaken := isAfter(pre.PreRead.Merged.LatestStamp(), pre.forwardedAt) && now.Sub(pre.forwardedAt) >= overtakingTime
+	return all.Tally.Progress() == quorum.Reached && (!pre.Sloppy || !isOvertaken)
 }
 
-// isUnanimous reports whether one read does the work of [Writer.confirmRead]. That is so if this node held all that was read, and
+// isUnanimous reports whether one read does the work of [preReader.confirmRead]. That is so if this node held all that was read, and
 // another replica afterwards held the same. The local store looks for the ID again when it applies the write. Those two nodes
 // must be a majority.
 func isUnanimous(found *read.Result, pl quorum.Plan, self kv.NodeID) bool {
@@ -148,12 +148,12 @@ const maxWriteBacks = 3
 
 // writeBackAndRead reads the replicas again. A majority overwrite first waits until a majority knows the writes in its
 // PreRead.
-func (wr *Writer) writeBackAndRead(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) (read.Result, error) {
-	back := in.planWriteBack(wr.pool.Clock.Time())
+func (pre *preReader) writeBackAndRead(ctx context.Context, q read.Request) (read.Result, error) {
+	back := pre.planWriteBack(pre.pool.Clock.Time())
 	for tries := 1; ; tries++ {
 		var failure error
 		if !back.Record.Absent() {
-			failure = wr.reader.StoreOnMajority(ctx, pl, in.Key, back)
+			failure = pre.reader.StoreOnMajority(ctx, pre.pl, pre.Key, back)
 		}
 		if isStaleReap(failure) || (failure != nil && tries == maxWriteBacks) {
 			return read.Result{}, failure
@@ -161,7 +161,7 @@ func (wr *Writer) writeBackAndRead(ctx context.Context, pl quorum.Plan, in *Requ
 		if q.ItemQuery != nil {
 			q.ItemQuery = new(*q.ItemQuery) // Collect changes the query, which late calls may still use
 		}
-		again, err := wr.reader.Collect(ctx, pl, q)
+		again, err := pre.reader.Collect(ctx, pre.pl, q)
 		if err != nil || failure == nil {
 			return again, err
 		}
@@ -174,16 +174,16 @@ func (wr *Writer) writeBackAndRead(ctx context.Context, pl quorum.Plan, in *Requ
 //
 // A large value is not copied only to be replaced. The replicas get a notice instead, for which a retry that cannot find
 // the value is refused.
-func (in *Request) planWriteBack(now time.Time) read.WriteBack {
-	found := in.PreRead
-	back := read.WriteBack{Source: found, Latest: found.Replies, Drains: !in.NeedsSpace()}
-	if !in.needsMajority() {
+func (pre *preReader) planWriteBack(now time.Time) read.WriteBack {
+	found := pre.PreRead
+	back := read.WriteBack{Source: found, Latest: found.Replies, Drains: !pre.NeedsSpace()}
+	if !pre.needsMajority() {
 		return back
 	}
 	usesNotices := found.HasUnsettledLargeValue()
 	for _, id := range found.ListUnsettledIDs() {
 		switch {
-		case now.Sub(id.Issued().Add(in.ClockOffset)) > message.WriteIDMemory:
+		case now.Sub(id.Issued().Add(pre.ClockOffset)) > message.WriteIDMemory:
 		case usesNotices:
 			back.Record = back.Record.WithNotice(id)
 		default:
@@ -193,13 +193,13 @@ func (in *Request) planWriteBack(now time.Time) read.WriteBack {
 	return back
 }
 
-// dropConfirmed removes from base the versions that [Writer.confirmRead] has confirmed. It does so by a merge, which subtracts the
+// dropConfirmed removes from base the versions that [preReader.confirmRead] has confirmed. It does so by a merge, which subtracts the
 // increments that were read from a sum that has grown since.
-func (in *Request) dropConfirmed(base kv.Record, keepExpiry bool) kv.Record {
-	if !in.isConfirmed {
+func (a *assigner) dropConfirmed(base kv.Record, keepExpiry bool) kv.Record {
+	if !a.isConfirmed {
 		return base
 	}
-	return base.Merge(in.PreRead.Merged.Replace(func(v kv.Version) bool { return v.Value.Kind != kv.KindEnd || !keepExpiry }))
+	return base.Merge(a.PreRead.Merged.Replace(func(v kv.Version) bool { return v.Value.Kind != kv.KindEnd || !keepExpiry }))
 }
 
 // chooseOverwriteCutoff returns the time after which an overwrite below a majority spares versions, or zero if it spares none. Such
@@ -229,8 +229,8 @@ func (in *Request) isSpared(v kv.Version) bool {
 // mayWaitForAll reports whether an overwrite below a majority should ask all replicas, rather than spare a version. Under
 // last write wins a put need not, because it hides that version anyway. With local_quorum, it must not wait for other
 // zones whenever it meets a concurrent write.
-func (in *Request) mayWaitForAll(now time.Time) bool {
-	return in.Tombstone || (in.policy == bucket.Siblings && (!in.W.IsLocal() || in.mayBeOlderThan(time.Second, now)))
+func (pre *preReader) mayWaitForAll(now time.Time) bool {
+	return pre.Tombstone || (pre.policy == bucket.Siblings && (!pre.W.IsLocal() || pre.mayBeOlderThan(time.Second, now)))
 }
 
 // chooseEarlier returns the earlier of two cutoffs. The zero time stands for no cutoff.

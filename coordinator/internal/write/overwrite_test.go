@@ -101,11 +101,11 @@ func (m *overwriteModel) read(from int, next func(*read.Result)) {
 func (m *overwriteModel) beginWrite() {
 	w := &modelWrite{in: putOf(string(rune('a' + len(m.writes)))), began: m.now}
 	w.in.N, w.in.W, w.in.policy = len(m.replicas), quorum.Quorum, bucket.Siblings
-	w.in.Overwrite, w.in.Searched = m.rng.IntN(4) > 0, true
+	w.in.Overwrite, w.in.hasSearched = m.rng.IntN(4) > 0, true
 	w.in.WriteID = kv.NewWriteID(m.now.Add(time.Duration(m.rng.IntN(3)-1)*time.Minute), m.rng.Uint64)
 	m.writes = append(m.writes, w)
 	retry := w.in
-	retry.Fresh = false
+	retry.IsFirstAttempt = false
 	m.schedule(func() { m.runAttempt(w, w.in) })
 	m.scheduleAfter(m.rng.IntN(8), func() { m.runAttempt(w, retry) })
 }
@@ -153,7 +153,7 @@ func (m *overwriteModel) apply(w *modelWrite, in Request, at int) {
 			}
 		}
 	}
-	if in.Fresh && m.rng.IntN(2) == 0 { // the coordinator is cut off before it sends the record
+	if in.IsFirstAttempt && m.rng.IntN(2) == 0 { // the coordinator is cut off before it sends the record
 		return
 	}
 	m.store(at, made.record, func() {
@@ -245,7 +245,7 @@ func TestOverwritesThatKeepSiblings(t *testing.T) {
 // TestLoneSetInLinkedBucket checks that the value gets the bucket's TTL, although the key cannot have an expiry.
 func TestLoneSetInLinkedBucket(t *testing.T) {
 	plan := quorum.Plan{Groups: [][]kv.NodeID{{1, 2, 3}}}
-	in := Request{isLinked: true, order: leaderless{}, Fresh: true}
+	in := Request{isLinked: true, IsFirstAttempt: true}
 	in.N, in.W, in.TTL, in.Ops = 3, quorum.One, time.Hour, []message.Op{{Verb: message.VerbSet}}
 	in.PreRead = &read.Result{Plan: plan, Tally: plan.NewTally(quorum.Quorum)}
 	m := mutator{Request: &in, author: kv.Author{Stamp: kv.Instant(1), Mint: new(testReplica).mint}}

@@ -36,12 +36,12 @@ var errTooManyPins = message.WithCause(message.ErrTooManyRetries, &kv.Error{
 
 // usesPins reports whether retries of the write pin its ID. Below a majority, a retry must not depend on all replicas.
 func (in *Request) usesPins() bool {
-	return in.isUpgraded && in.needsMajority() && in.order.mayArriveLate(in.WriteID)
+	return in.isUpgraded && in.needsMajority() && in.mayArriveLate()
 }
 
 // pin returns r, the write's i-th record, with a pin if this attempt is a retry.
 func (in *Request) pin(r kv.Record, i int, now time.Time) (kv.Record, error) {
-	if in.Fresh || !in.usesPins() {
+	if in.IsFirstAttempt || !in.usesPins() {
 		return r, nil
 	}
 	switch pins := r.CountPins(); {
@@ -72,29 +72,29 @@ func settlePins(r kv.Record, all read.Result) kv.Record {
 }
 
 // readAllReplicas sets in.allReplicas. It waits for a slow replica only if retries are about to be refused.
-func (wr *Writer) readAllReplicas(ctx context.Context, pl quorum.Plan, in *Request, need *manyPinsError) error {
-	wide, err := quorum.NewPlan(pl.View, in.Key, need.n)
+func (pre *preReader) readAllReplicas(ctx context.Context, need *manyPinsError) error {
+	wide, err := quorum.NewPlan(pre.pl.View, pre.Key, need.n)
 	if err != nil {
 		return message.NotStarted(err)
 	}
-	q := read.Request{Key: in.Key, Need: quorum.All}.BestEffort()
-	if len(in.Ops) > 0 {
-		q.ItemQuery = in.ItemsToRead()
+	q := read.Request{Key: pre.Key, Need: quorum.All}.BestEffort()
+	if len(pre.Ops) > 0 {
+		q.ItemQuery = pre.ItemsToRead()
 	}
 	if need.pins < kv.MaxPins/2 {
-		q = wr.reader.LimitToPrompt(wide, q)
+		q = pre.reader.LimitToPrompt(wide, q)
 	}
-	found, err := wr.reader.Collect(ctx, wide, q)
+	found, err := pre.reader.Collect(ctx, wide, q)
 	if err != nil {
 		return message.NotStarted(err)
 	}
-	in.allReplicas = &found
+	pre.allReplicas = &found
 	return nil
 }
 
 // pinRetry pins the write's ID in the records that any of its attempts has written. The key's own record may have only its expiry.
 func (m *mutator) pinRetry(next []mutatedRecord) (err error) {
-	for i := 0; i < len(next) && err == nil && !m.Fresh; i++ {
+	for i := 0; i < len(next) && err == nil && !m.IsFirstAttempt; i++ {
 		if r := &next[i].record; len(r.Attempts(m.WriteID)) > 0 || (i == 0 && m.maySetExpiry() && !r.Absent()) {
 			*r, err = m.pin(*r, i, m.now.Time())
 		}

@@ -16,6 +16,20 @@ import (
 // A plain put needs only the coordinator's own record. This file serves the writes that depend on other replicas too: overwrites,
 // conditional writes, mutations, and puts for which the local record turns out to be too old.
 
+// preReader plans and makes the pre-read of one write: the read of other replicas before the write gets its version. It adds what it
+// finds to its copy of the request. It serves all tries of that write in the local store, because a refusal there can call for
+// another read.
+type preReader struct {
+	Request
+	readPlan
+
+	pool   *fanout.Pool
+	reader Reader
+	pl     quorum.Plan
+	blobs  []kv.Blob // large values that the write brings or has fetched
+	home   Home      // nil for a leaderless write
+}
+
 // readPlan says what a write must read before its next try to get a version.
 type readPlan struct {
 	isDue   bool
@@ -27,106 +41,127 @@ type readPlan struct {
 	refusal error
 }
 
-// readProgress is what a write has learned from other replicas.
-type readProgress struct {
-	// PreRead is the result of reading other replicas before the write, or nil.
-	PreRead *read.Result
-	// readBegan is when that read began, in hybrid time, and hasReadAgain says that it has replaced an outdated one.
-	readBegan    time.Time
-	hasReadAgain bool
-	// allReplicas is the result of a read that serves only to settle pins, or nil.
-	allReplicas *read.Result
-	// ReadAll says that PreRead has the replies of all n replicas.
-	ReadAll bool
-	// Searched says that the write must go ahead with what it has found: see errUnseen.
-	Searched bool
-	// isConfirmed says that an overwrite may replace all versions in PreRead: see [Writer.confirmRead].
-	isConfirmed bool
-	// confirmsValues says that a mutation has found unsettled values, and then replaces only what it has read.
-	confirmsValues bool
-	// renewalQuorums are the replies that PreRead needs to confirm the key's expiry. It is nil unless that read has
-	// searched for a renewal: see [Writer.searchForRenewal].
-	renewalQuorums []quorum.Count
-	// left is what a delete has learned of the key's collections, and hasSoughtItems says that it must not read again for that.
-	left           remainder
-	hasSoughtItems bool
+// newPreReader returns a preReader that has planned no read.
+func (wr *Writer) newPreReader(in *Request, pl quorum.Plan) preReader {
+	return preReader{Request: *in, pool: wr.pool, reader: wr.reader, pl: pl, blobs: newBlobs(in)}
 }
 
-// planRead decides from a leaderless write's options what it must read first.
-func (in *Request) planRead(self kv.NodeID, now time.Time) readPlan {
-	q := read.Request{Key: in.Key, Need: in.PreReadCount(), Sloppy: in.Sloppy, Floor: in.Token.Seen}
-	switch {
-	case len(in.Ops) > 0:
-		return readPlan{isDue: true, query: in.askForItems(q, self)}
-	case in.defaultR != (quorum.Count{}):
-		return in.planDeleteRead(q, now)
-	case !in.Condition.IsZero():
-		return readPlan{isDue: true, query: q}
-	// At any w, an overwrite would otherwise leave the versions that only other replicas have, and a delete would do nothing.
-	case in.Overwrite:
-		return readPlan{isDue: true, query: in.askAllReplicas(q, now), isPrompt: !in.needsMajority() && !in.hidesItsAge(now)}
+// readIfNeeded makes the planned read, if there is one, and any others that its result calls for.
+func (pre *preReader) readIfNeeded(ctx context.Context) error {
+	for pre.isDue {
+		if err := pre.readOnce(ctx); err != nil {
+			return err
+		}
 	}
-	return readPlan{query: q}
+	return nil
 }
 
-// planDeleteRead is planRead for a delete that overwrites with If-Match: *. The clients send it in place of a read and a
+// handleRefusal handles the error with which the local store has refused the write. If the store only lacked data from other replicas,
+// it fetches that data or plans a read, and returns nil. The caller then tries again.
+func (pre *preReader) handleRefusal(ctx context.Context, refusal error) error {
+	if missing, ok := errors.AsType[*message.MissingBlobsError](refusal); ok {
+		return pre.fetchBlobs(ctx, missing.Dots)
+	}
+	if many, ok := errors.AsType[*manyPinsError](refusal); ok {
+		return pre.readAllReplicas(ctx, many)
+	}
+	return pre.planNextRead(ctx, refusal)
+}
+
+// repeatUntilAssigned is the loop of [Writer.Coordinate], for writes that are not a client's leaderless write. try must hand the write
+// to the local store, and return the store's refusal, if any.
+func (pre *preReader) repeatUntilAssigned(ctx context.Context, try func() error) error {
+	for {
+		if err := pre.readIfNeeded(ctx); err != nil {
+			return err
+		}
+		refusal := try()
+		if refusal == nil {
+			return nil
+		}
+		if err := pre.handleRefusal(ctx, refusal); err != nil {
+			return err
+		}
+	}
+}
+
+// planFirstRead decides from a leaderless write's options what it must read. A plain put reads nothing.
+func (pre *preReader) planFirstRead(now time.Time) {
+	q := read.Request{Key: pre.Key, Need: pre.PreReadCount(), Sloppy: pre.Sloppy, Floor: pre.Token.Seen}
+	switch {
+	case len(pre.Ops) > 0:
+		pre.readPlan = readPlan{isDue: true, query: pre.askForItems(q)}
+	case pre.defaultR != (quorum.Count{}):
+		pre.readPlan = pre.planDeleteRead(q, now)
+	case !pre.Condition.IsZero():
+		pre.readPlan = readPlan{isDue: true, query: q}
+	// At any w, an overwrite would otherwise leave the versions that only other replicas have, and a delete would do nothing.
+	case pre.Overwrite:
+		pre.readPlan = readPlan{isDue: true, query: pre.askAllReplicas(q, now), isPrompt: !pre.needsMajority() && !pre.hidesItsAge(now)}
+	default:
+		pre.readPlan = readPlan{query: q}
+	}
+}
+
+// planDeleteRead is planFirstRead for a delete that overwrites with If-Match: *. The clients send it in place of a read and a
 // delete, so it follows the bucket's r. With r=all, a majority could miss a value that every read returns. With r=1
 // and w=1, waiting for a majority would make the delete less available than a put.
-func (in *Request) planDeleteRead(q read.Request, now time.Time) readPlan {
+func (pre *preReader) planDeleteRead(q read.Request, now time.Time) readPlan {
 	switch {
-	case in.defaultR.ByZone():
-	case in.defaultR.Of(in.N) > quorum.Quorum.Of(in.N):
-		q.Need = in.defaultR
-	case in.defaultR.Of(in.N) == 1 && !in.needsMajority() && !in.W.ByZone():
-		return readPlan{isDue: true, query: in.askAllReplicas(q, now), isPrompt: !in.hidesItsAge(now)}
+	case pre.defaultR.ByZone():
+	case pre.defaultR.Of(pre.N) > quorum.Quorum.Of(pre.N):
+		q.Need = pre.defaultR
+	case pre.defaultR.Of(pre.N) == 1 && !pre.needsMajority() && !pre.W.ByZone():
+		return readPlan{isDue: true, query: pre.askAllReplicas(q, now), isPrompt: !pre.hidesItsAge(now)}
 	}
 	return readPlan{isDue: true, query: q}
 }
 
 // planNextRead handles the error with which the local store has refused a write, or the replicas its write-back. If another read can
 // help, it changes the plan and returns nil.
-func (wr *Writer) planNextRead(ctx context.Context, in *Request, plan *readPlan, refusal error) error {
-	now := wr.pool.Clock.Time()
+func (pre *preReader) planNextRead(ctx context.Context, refusal error) error {
+	now := pre.pool.Clock.Time()
 	stale, isStale := errors.AsType[*message.StaleReapError](refusal)
 	switch {
 	case errors.Is(refusal, errUnseen):
-		plan.query = in.askAllReplicas(plan.query, now)
+		pre.query = pre.askAllReplicas(pre.query, now)
 	case errors.Is(refusal, errOutdatedRead):
-		in.hasReadAgain = true
+		pre.hasReadAgain = true
 	case errors.Is(refusal, errUnconfirmedValues):
-		in.confirmsValues, plan.query.CountSelf = true, 0
+		pre.confirmsValues, pre.query.CountSelf = true, 0
 	case errors.Is(refusal, errExpired):
-		if err := wr.planRenewalSearch(ctx, in, plan, now); err != nil {
+		if err := pre.planRenewalSearch(ctx, now); err != nil {
 			return err
 		}
-	case errors.Is(refusal, ErrKindsUnknown) && (in.deletesValue() || in.setsValueTTL()):
-		wr.planItemSearch(ctx, in, plan)
-	case errors.Is(refusal, ErrKindsUnknown) && !plan.hasRead:
-		plan.query.ItemQuery = in.ItemsToRead()
-		plan.query.ItemQuery.Counts = message.ItemKinds
+	case errors.Is(refusal, ErrKindsUnknown) && (pre.deletesValue() || pre.setsValueTTL()):
+		pre.planItemSearch(ctx)
+	case errors.Is(refusal, ErrKindsUnknown) && !pre.hasRead:
+		pre.query.ItemQuery = pre.ItemsToRead()
+		pre.query.ItemQuery.Counts = message.ItemKinds
 	case isStale:
-		if err := plan.raiseReapNumber(stale); err != nil {
+		if err := pre.raiseReapNumber(stale); err != nil {
 			return err
 		}
-	case in.isConditionInDoubt(refusal):
-		*plan, in.readProgress = in.planRead(wr.pool.Self, now), readProgress{ReadAll: true}
-		plan.query.Need = quorum.All
-		plan.query, plan.refusal = plan.query.BestEffort(), refusal
+	case pre.isConditionInDoubt(refusal):
+		pre.planFirstRead(now)
+		pre.findings = findings{hasReadAll: true}
+		pre.query.Need = quorum.All
+		pre.query, pre.refusal = pre.query.BestEffort(), refusal
 	default:
 		return refusal
 	}
-	plan.isDue = true
+	pre.isDue = true
 	return nil
 }
 
 // planRenewalSearch makes the next read look for a later expiry of a key that seems to have expired. If that is the write's first
 // read, it calls all replicas.
-func (wr *Writer) planRenewalSearch(ctx context.Context, in *Request, plan *readPlan, now time.Time) error {
-	if err := wr.searchForRenewal(ctx, in, &plan.query); err != nil {
+func (pre *preReader) planRenewalSearch(ctx context.Context, now time.Time) error {
+	if err := pre.searchForRenewal(ctx, &pre.query); err != nil {
 		return err
 	}
-	if !plan.hasRead {
-		plan.query = in.askAllReplicas(plan.query, now)
+	if !pre.hasRead {
+		pre.query = pre.askAllReplicas(pre.query, now)
 	}
 	return nil
 }
@@ -147,46 +182,46 @@ func (plan *readPlan) raiseReapNumber(stale *message.StaleReapError) error {
 
 // isConditionInDoubt reports whether a condition has failed, although an earlier attempt may have succeeded on a replica that was not
 // read. A read of all replicas can make that outcome definite.
-func (in *Request) isConditionInDoubt(err error) bool {
+func (pre *preReader) isConditionInDoubt(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
-	return ok && e.Code == kv.CodePrecondition && e.Outcome == kv.Unknown && len(in.Ops) == 0 && !in.Sloppy && !in.ReadAll
+	return ok && e.Code == kv.CodePrecondition && e.Outcome == kv.Unknown && len(pre.Ops) == 0 && !pre.Sloppy && !pre.hasReadAll
 }
 
-// readFirst makes the planned read, and stores its result in in.PreRead. It returns an error if the write must not go ahead, and may
+// readOnce makes the planned read, and stores its result in PreRead. It returns an error if the write must not go ahead, and may
 // plan another read.
-func (wr *Writer) readFirst(ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan) error {
-	plan.detachItemQuery()
-	q, isPrompt := plan.query, plan.isPrompt
-	if plan.isDue, plan.hasRead, plan.isPrompt = false, true, false; isPrompt {
-		q = wr.reader.LimitToPrompt(pl, q)
+func (pre *preReader) readOnce(ctx context.Context) error {
+	pre.detachItemQuery()
+	q, isPrompt := pre.query, pre.isPrompt
+	if pre.isDue, pre.hasRead, pre.isPrompt = false, true, false; isPrompt {
+		q = pre.reader.LimitToPrompt(pre.pl, q)
 	}
-	if in.countsItems() {
-		q.ItemQuery, q.CountSelf = in.ItemsToRead(), 0
+	if pre.countsItems() {
+		q.ItemQuery, q.CountSelf = pre.ItemsToRead(), 0
 		q.ItemQuery.Counts = message.ItemKinds
 	}
-	in.readBegan = wr.pool.Clock.Time()
-	found, err := wr.readBeforeWrite(ctx, pl, in, q)
-	if err == nil && in.countsItems() {
-		in.left = wr.countRemainder(ctx, in, found, q.LocalOnly)
+	pre.readBegan = pre.pool.Clock.Time()
+	found, err := pre.collectReplies(ctx, q)
+	if err == nil && pre.countsItems() {
+		pre.left = pre.countRemainder(ctx, found, q.LocalOnly)
 	}
-	in.PreRead, in.isConfirmed = &found, false
-	in.Searched = !isPrompt || (err == nil && in.hasReadQuorum())
-	if err == nil && plan.refusal != nil && found.Tally.Progress() != quorum.Reached {
-		return plan.refusal
+	pre.PreRead, pre.isConfirmed = &found, false
+	pre.hasSearched = !isPrompt || (err == nil && pre.hasReadQuorum())
+	if err == nil && pre.refusal != nil && found.Tally.Progress() != quorum.Reached {
+		return pre.refusal
 	}
-	if err == nil && plan.widenIfOvertaken(in, wr.pool.Clock.Time()) {
+	if err == nil && pre.widenIfOvertaken(pre.pool.Clock.Time()) {
 		return nil
 	}
 	if err == nil {
-		err = wr.checkPreconditions(ctx, in, &plan.query, in.PreRead)
+		err = pre.checkPreconditions(ctx, &pre.query, pre.PreRead)
 	}
 	if err == nil {
-		err = wr.searchAllNodes(ctx, plan.query, in.PreRead)
+		err = pre.searchAllNodes(ctx, pre.query, pre.PreRead)
 	}
 	if err != nil {
 		return message.NotStarted(err)
 	}
-	return wr.confirmOrPlanRead(ctx, pl, in, plan)
+	return pre.confirmOrPlanRead(ctx)
 }
 
 // detachItemQuery gives a repeated read its own item query. Each read changes its query, and late calls of the last may still use theirs.
@@ -196,12 +231,12 @@ func (plan *readPlan) detachItemQuery() {
 	}
 }
 
-// confirmOrPlanRead runs [Writer.confirmRead], and plans another read if garbage collection or a lost replica has outdated the first.
-func (wr *Writer) confirmOrPlanRead(ctx context.Context, pl quorum.Plan, in *Request, plan *readPlan) error {
-	confirm := func(ctx context.Context) error { return wr.confirmRead(ctx, pl, in, plan.query) }
-	err := wr.copyOrPlanRead(ctx, pl, in, plan, in.findRarestLargeValue(wr.pool.Self), confirm)
+// confirmOrPlanRead runs [preReader.confirmRead], and plans another read if garbage collection or a lost replica has outdated the first.
+func (pre *preReader) confirmOrPlanRead(ctx context.Context) error {
+	confirm := func(ctx context.Context) error { return pre.confirmRead(ctx, pre.query) }
+	err := pre.copyOrPlanRead(ctx, pre.findRarestLargeValue(), confirm)
 	if isStaleReap(err) {
-		return wr.planNextRead(ctx, in, plan, err)
+		return pre.planNextRead(ctx, err)
 	}
 	return err
 }
@@ -212,25 +247,25 @@ func isStaleReap(err error) bool {
 }
 
 // widenIfOvertaken plans one more read, of all replicas, if a mutation looks overtaken. It reports whether it has done so.
-func (plan *readPlan) widenIfOvertaken(in *Request, now time.Time) bool {
-	if q := &plan.query; q.Need != quorum.All && in.isOvertakenMutation(now) {
+func (pre *preReader) widenIfOvertaken(now time.Time) bool {
+	if q := &pre.query; q.Need != quorum.All && pre.isOvertakenMutation(now) {
 		q.Need, q.AwaitAll = quorum.All, true
-		plan.isDue = true
+		pre.isDue = true
 	}
-	return plan.isDue
+	return pre.isDue
 }
 
 // askForItems returns q as the read of the records that a mutation builds on.
-func (in *Request) askForItems(q read.Request, self kv.NodeID) read.Request {
-	q.ItemQuery = in.ItemsToRead()
-	if in.Precondition != message.PreconditionNone {
+func (pre *preReader) askForItems(q read.Request) read.Request {
+	q.ItemQuery = pre.ItemsToRead()
+	if pre.Precondition != message.PreconditionNone {
 		q.ItemQuery.Counts = message.ItemKinds
-	} else if in.Fresh {
+	} else if pre.IsFirstAttempt {
 		// Count this node toward the read quorum without reading it. The write merges in the local record
 		// later, and fails if this node is still recovering from data loss.
-		q.CountSelf = self
+		q.CountSelf = pre.pool.Self
 	}
-	if in.mayMutateAlone() {
+	if pre.mayMutateAlone() {
 		q = q.BestEffort()
 		q.Sloppy, q.CountSelf = false, 0
 	}
@@ -246,14 +281,14 @@ func (in *Request) mayMutateAlone() bool {
 // askAllReplicas returns q as a read that calls all replicas at once, for a put or delete. A read on which the write depends
 // may take until the deadline. Any other ends with the replies that arrive in time, so that the write is as available as its
 // w promises.
-func (in *Request) askAllReplicas(q read.Request, now time.Time) read.Request {
+func (pre *preReader) askAllReplicas(q read.Request, now time.Time) read.Request {
 	switch q.Hedge = message.HedgeAll; {
-	case in.isMajorityOverwrite() && in.W.Overlaps(quorum.One, in.N) && !in.W.ByZone():
+	case pre.isMajorityOverwrite() && pre.W.Overlaps(quorum.One, pre.N) && !pre.W.ByZone():
 		// The write waits for all replicas anyway, so it can also find the values that were written with a lower w or n.
 		q.Need, q.AwaitAll, q.Suffices = quorum.All, true, hasHalfInSync
-	case in.isMajorityOverwrite():
+	case pre.isMajorityOverwrite():
 		q.Suffices = hasHalfInSync
-	case in.isLongDelayed(now):
+	case pre.isLongDelayed(now):
 		q.Suffices = hasHalfReplied
 	default:
 		return q.BestEffort()
@@ -284,36 +319,23 @@ func hasHalfReplied(found *read.Result) bool {
 	})
 }
 
-// hasReadQuorum reports whether the read before the write has reached a quorum without fallback nodes.
+// hasReadQuorum reports whether the pre-read has reached a quorum without fallback nodes.
 func (in *Request) hasReadQuorum() bool {
 	return in.PreRead != nil && in.PreRead.Recount(in.PreReadCount()).Progress() == quorum.Reached
 }
 
-// measureReach returns which replicas a mutation has read.
-func (in *Request) measureReach() kv.Reach {
-	switch {
-	case in.PreRead == nil || in.needsMajority() || in.PreRead.Recount(quorum.Quorum).Progress() == quorum.Reached:
-		return kv.ReachMajority
-	case in.isLinked && in.TTL > 0: // there the default TTL must stay with the value, and no counter or key expiry exists
-		return kv.ReachMajority
-	case !in.W.IsLocal():
-		return kv.ReachMinority
-	}
-	return kv.ReachZone
-}
-
-// readBeforeWrite reads the replicas on which a write depends. If the request has chosen its own n, the read includes the quorum of
+// collectReplies reads the replicas on which a write depends. If the request has chosen its own n, the read includes the quorum of
 // the bucket's n. A put or delete does without that quorum if it must, so that a write with n=1 needs only its one replica.
-func (wr *Writer) readBeforeWrite(ctx context.Context, pl quorum.Plan, in *Request, q read.Request) (read.Result, error) {
-	wide := pl.WithFactors(in.factors)
-	if q.Suffices != nil && len(wide.Groups) > len(pl.Groups) {
-		if found, err := wr.reader.Collect(ctx, wide, q.BestEffort()); err != nil || q.Suffices(&found) {
+func (pre *preReader) collectReplies(ctx context.Context, q read.Request) (read.Result, error) {
+	wide := pre.pl.WithFactors(pre.factors)
+	if q.Suffices != nil && len(wide.Groups) > len(pre.pl.Groups) {
+		if found, err := pre.reader.Collect(ctx, wide, q.BestEffort()); err != nil || q.Suffices(&found) {
 			return found, err
 		}
-		wide = pl
+		wide = pre.pl
 	}
-	found, err := wr.reader.Collect(ctx, wide, q)
-	if e, ok := errors.AsType[*kv.Error](err); ok && in.isMajorityOverwrite() && in.Condition.IsZero() {
+	found, err := pre.reader.Collect(ctx, wide, q)
+	if e, ok := errors.AsType[*kv.Error](err); ok && pre.isMajorityOverwrite() && pre.Condition.IsZero() {
 		e.Message += overwriteRemedy
 	}
 	return found, err
@@ -324,9 +346,9 @@ const overwriteRemedy = "; an overwrite must read a majority of replicas that ar
 
 // checkPreconditions returns an error if preRead, the result of the read q before a write, shows that
 // the write must not go ahead.
-func (wr *Writer) checkPreconditions(ctx context.Context, in *Request, q *read.Request, preRead *read.Result) error {
-	if in.Precondition != message.PreconditionNone {
-		return wr.checkKinds(ctx, in, q, preRead)
+func (pre *preReader) checkPreconditions(ctx context.Context, q *read.Request, preRead *read.Result) error {
+	if pre.Precondition != message.PreconditionNone {
+		return pre.checkKinds(ctx, q, preRead)
 	}
 	return nil
 }
@@ -334,7 +356,7 @@ func (wr *Writer) checkPreconditions(ctx context.Context, in *Request, q *read.R
 // searchAllNodes looks for writes that the client's token covers but preRead lacks, and merges the replies
 // into preRead. The key may have been written with a larger n or a sloppy quorum. So the search includes the
 // nodes beyond the first n, and the hinted records on fallback nodes.
-func (wr *Writer) searchAllNodes(ctx context.Context, q read.Request, preRead *read.Result) error {
+func (pre *preReader) searchAllNodes(ctx context.Context, q read.Request, preRead *read.Result) error {
 	if preRead.Merged.Clock.Dominates(q.Floor) {
 		return nil
 	}
@@ -343,7 +365,7 @@ func (wr *Writer) searchAllNodes(ctx context.Context, q read.Request, preRead *r
 		return err
 	}
 	q.Need, q.WithHints = quorum.One, true
-	found, err := wr.reader.Collect(ctx, pl, q.BestEffort())
+	found, err := pre.reader.Collect(ctx, pl, q.BestEffort())
 	for _, r := range found.Replies {
 		// This reply may include hinted records that the node holds for other replicas. Clear Owner, so that
 		// the reply never counts toward a quorum.
@@ -356,30 +378,33 @@ func (wr *Writer) searchAllNodes(ctx context.Context, q read.Request, preRead *r
 
 // checkKinds determines which kinds of data (value, set, hash, and so on) the key holds, and returns an error
 // if the mutation's precondition does not allow them.
-func (wr *Writer) checkKinds(ctx context.Context, in *Request, q *read.Request, found *read.Result) error {
-	o := in.Options
-	if o.LocalOnly = q.LocalOnly; in.mayMutateAlone() && !in.hasReadQuorum() {
+func (pre *preReader) checkKinds(ctx context.Context, q *read.Request, found *read.Result) error {
+	o := pre.Options
+	if o.LocalOnly = q.LocalOnly; pre.mayMutateAlone() && !pre.hasReadQuorum() {
 		o.R = quorum.One
-	} else if in.W.IsLocal() {
-		o.R = in.W
+	} else if pre.W.IsLocal() {
+		o.R = pre.W
 	}
 	o.Sloppy = false
-	err := wr.fillKinds(ctx, in, o, found)
-	if err != nil && in.mayMutateAlone() && o.R != quorum.One {
+	err := pre.fillKinds(ctx, o, found)
+	if err != nil && pre.mayMutateAlone() && o.R != quorum.One {
 		o.R = quorum.One
-		err = wr.fillKinds(ctx, in, o, found)
+		err = pre.fillKinds(ctx, o, found)
 	}
 	if err != nil {
 		return err
 	}
-	return in.order.checkKinds(*in, found.Kinds)
+	if pre.home != nil && !pre.home.HoldsLock() && (len(found.Kinds) == 0 || pre.Precondition == message.PreconditionExists) {
+		return ErrNeedsLock // without the exclusive lock, a concurrent write could change the key's type or empty the key
+	}
+	return pre.Precondition.Check(pre.Key, pre.Ops[0].Item.Kind, found.Kinds)
 }
 
 // fillKinds sets found.Kinds, which can take another read. If the write needs no majority, a replica that has fallen silent since
 // the first read must not use up its deadline. A read of one replica is the last resort, so it keeps that deadline.
-func (wr *Writer) fillKinds(ctx context.Context, in *Request, o message.Options, found *read.Result) error {
-	if o.R != quorum.One && (in.mayMutateAlone() || (in.W.IsLocal() && !o.R.IsLocal())) {
-		o.Timeout = fanout.ReplicaDelay(ctx, wr.pool.LongestRoundTrip(found.Plan))
+func (pre *preReader) fillKinds(ctx context.Context, o message.Options, found *read.Result) error {
+	if o.R != quorum.One && (pre.mayMutateAlone() || (pre.W.IsLocal() && !o.R.IsLocal())) {
+		o.Timeout = fanout.ReplicaDelay(ctx, pre.pool.LongestRoundTrip(found.Plan))
 	}
-	return wr.reader.FillKinds(ctx, o, in.Key, found)
+	return pre.reader.FillKinds(ctx, o, pre.Key, found)
 }

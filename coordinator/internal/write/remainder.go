@@ -57,7 +57,7 @@ func (in *Request) setsValueTTL() bool {
 }
 
 func (in *Request) hasCheckedItems() bool {
-	return in.ReadSet != nil || in.At != 0 || in.AtHome.GroupChanges != nil || in.Precondition != message.PreconditionNone
+	return in.ReadSet != nil || in.At != 0 || in.GroupChanges != nil || in.Precondition != message.PreconditionNone
 }
 
 // needsRemainder reports whether the write must know the key's collections if the key expires.
@@ -66,7 +66,7 @@ func (in *Request) needsRemainder() bool {
 }
 
 // countsItems reports whether the next read before the write counts the key's items.
-func (in *Request) countsItems() bool { return in.deletesValue() || in.hasSoughtItems }
+func (pre *preReader) countsItems() bool { return pre.deletesValue() || pre.hasSoughtItems }
 
 // protectsExpiry reports whether the write must keep the expiry in own if it leaves data. A linked bucket
 // has TTLs or collections, but never both, and no expiry of a whole key may cross its links.
@@ -95,11 +95,21 @@ func (in *Request) carryExpiry(by kv.Author, old, next kv.Record) kv.Record {
 	return by.CarryExpiry(old, next)
 }
 
+// keepExpiry returns next with an expiry for the data that a put or delete leaves. base is the record before the write, live is its
+// unexpired part, and s is the new version.
+func (a *assigner) keepExpiry(base, live, next kv.Record, s *kv.Sibling) kv.Record {
+	by := kv.Author{N: s.N, Stamp: s.Stamp, Session: a.incarnation, Mint: a.mint, ExpiryID: a.nameExpiry(base)}
+	if a.Tombstone {
+		return a.carryExpiry(by, live, next)
+	}
+	return by.ExtendExpiry(live, next, s.Expires)
+}
+
 // followMissedExpiry returns when s, the new value of a put, expires. If the key's expiry in live was set after the read whose
-// context the put carries, the two are concurrent and the later time wins: see [Request.missesExpiry].
-func (in *Request) followMissedExpiry(live kv.Record, s *kv.Sibling) int64 {
-	isUnseen := func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd && !in.Token.Seen.Covers(v.Dot) }
-	if s.Expires == 0 || !in.isUpgraded || in.Overwrite || len(in.Token.Seen) == 0 || !slices.ContainsFunc(live.Live, isUnseen) {
+// context the put carries, the two are concurrent and the later time wins: see [assigner.missesExpiry].
+func (a *assigner) followMissedExpiry(live kv.Record, s *kv.Sibling) int64 {
+	isUnseen := func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd && !a.Token.Seen.Covers(v.Dot) }
+	if s.Expires == 0 || !a.isUpgraded || a.Overwrite || len(a.Token.Seen) == 0 || !slices.ContainsFunc(live.Live, isUnseen) {
 		return s.Expires
 	}
 	if end := live.ExplicitEnd(); live.Overridden(s.Stamp.Time()) && (end == 0 || end > s.Expires) {
@@ -109,26 +119,26 @@ func (in *Request) followMissedExpiry(live kv.Record, s *kv.Sibling) int64 {
 }
 
 // countRemainder returns what found, the result of a read with counts, says about the key's collections.
-func (wr *Writer) countRemainder(ctx context.Context, in *Request, found read.Result, isLocal bool) remainder {
+func (pre *preReader) countRemainder(ctx context.Context, found read.Result, isLocal bool) remainder {
 	left := remainder{hasItems: found.MayHaveItems()}
-	left.isCertain = isLocal || (in.needsMajority() && hasHalfInSync(&found)) || found.Recount(quorum.Quorum).Progress() == quorum.Reached
+	left.isCertain = isLocal || (pre.needsMajority() && hasHalfInSync(&found)) || found.Recount(quorum.Quorum).Progress() == quorum.Reached
 	if !left.hasItems || !left.isCertain {
 		return left
 	}
-	o := in.Options
+	o := pre.Options
 	o.LocalOnly, o.Sloppy, o.Session = isLocal, false, nil
-	if wr.fillKinds(ctx, in, o, &found) != nil { // the delete goes on, as it does without a majority
+	if pre.fillKinds(ctx, o, &found) != nil { // the delete goes on, as it does without a majority
 		return remainder{hasItems: true}
 	}
 	left.kinds = slices.DeleteFunc(found.Kinds, func(kind kv.ItemKind) bool { return kind == 0 })
-	left.hasItems = len(left.kinds) > 0 || found.Merged.HasUnrecordedExpiry(wr.pool.Clock.Now())
+	left.hasItems = len(left.kinds) > 0 || found.Merged.HasUnrecordedExpiry(pre.pool.Clock.Now())
 	return left
 }
 
 // findRemainder completes rep.Request.left in the store's commit order, where own is the key's local record. It returns
 // [ErrKindsUnknown] if the delete must read first.
 func (rep *Replication) findRemainder(own kv.Record) error {
-	in := &rep.Request
+	in := rep.Request
 	if !in.needsRemainder() || in.left.isCertain {
 		return nil
 	}
@@ -154,15 +164,15 @@ func (in *Request) hasSignOfOtherData(own kv.Record) bool {
 
 // findRemainderAtHome is [Replication.findRemainder] for the key's home. If the key expires, it needs the exclusive lock,
 // because a concurrent write may add or remove an item.
-func (rep *Replication) findRemainderAtHome(own kv.Record) error {
-	in := &rep.Request
+func (hw *HomeWrite) findRemainderAtHome(own kv.Record) error {
+	in := &hw.Step
 	if !in.deletesValue() && !in.protectsExpiry(own) {
 		return nil
 	}
-	switch kinds, known := rep.listLocalKinds(own); {
-	case !in.protectsExpiry(own), known && in.AtHome.Home.TryLock():
+	switch kinds, known := hw.listLocalKinds(own); {
+	case !in.protectsExpiry(own), known && in.Home.TryLock():
 		in.left = remainder{kinds: kinds, hasItems: len(kinds) > 0, isCertain: true}
-	case !in.AtHome.Home.HoldsLock():
+	case !in.Home.HoldsLock():
 		return ErrNeedsLock
 	case !in.hasSoughtItems:
 		return ErrKindsUnknown
@@ -176,18 +186,18 @@ func (rep *Replication) listLocalKinds(own kv.Record) (kinds []kv.ItemKind, know
 }
 
 // planItemSearch makes the next read of a delete wait for a majority, but no longer than its w justifies.
-func (wr *Writer) planItemSearch(ctx context.Context, in *Request, plan *readPlan) {
-	in.hasSoughtItems = true
-	q := &plan.query
+func (pre *preReader) planItemSearch(ctx context.Context) {
+	pre.hasSoughtItems = true
+	q := &pre.query
 	switch q.Hedge = message.HedgeAll; {
 	case q.LocalOnly:
-	case in.needsMajority() && (!plan.hasRead || q.Timeout != nil):
+	case pre.needsMajority() && (!pre.hasRead || q.Timeout != nil):
 		q.Timeout, q.Suffices = nil, hasHalfReplied
-	case !plan.hasRead:
+	case !pre.hasRead:
 		*q = q.BestEffort()
 	}
-	if in.W.IsLocal() {
-		q.Linger = fanout.ReplicaDelay(ctx, wr.pool.RoundTripAcross())
+	if pre.W.IsLocal() {
+		q.Linger = fanout.ReplicaDelay(ctx, pre.pool.RoundTripAcross())
 	}
 }
 

@@ -19,9 +19,9 @@ import (
 // reply before one has stored the id.
 
 // hasClientID reports whether a client has chosen the id of a mutation at the key's home. The sender's own ids come from the
-// same generator as AtHome.Since.
-func (in *Request) hasClientID() bool {
-	return !in.AtHome.ReplyID.IsZero() && !in.AtHome.ReplyID.SameMaker(in.AtHome.Since)
+// same generator as [Step.Since].
+func (in *Step) hasClientID() bool {
+	return !in.ReplyID.IsZero() && !in.ReplyID.SameMaker(in.Since)
 }
 
 // NameClearReceipt returns the hidden item in which a leaderless deletion of collections stores its write id.
@@ -63,11 +63,11 @@ func (m *mutator) chooseCutoff(held []kv.Record) time.Time {
 	switch {
 	case m.WriteID.IsZero():
 		return time.Time{}
-	case (!m.Fresh || m.OnlyRemoves()) && m.hasAttempt(held):
+	case (!m.IsFirstAttempt || m.OnlyRemoves()) && m.hasAttempt(held):
 		return m.findAttemptTime(held)
-	case m.Fresh && m.mayMutateAlone() && !m.hasReadQuorum():
+	case m.IsFirstAttempt && m.mayMutateAlone() && !m.hasReadQuorum():
 		return m.forwardedAt
-	case m.Fresh && (!m.confirmsValues || m.wouldLeaveSiblings()):
+	case m.IsFirstAttempt && (!m.confirmsValues || m.wouldLeaveSiblings()):
 		return time.Time{}
 	}
 	var latest kv.HLC
@@ -110,11 +110,12 @@ func (m *mutator) chooseAuthor(op *message.Op, live kv.Record) kv.Author {
 	staysVisible := func(v kv.Version) bool {
 		return v.Value.Kind == kv.KindTotal || v.Value.Kind == kv.KindEnd || (op.Item.Kind == 0 && m.policy == bucket.Siblings)
 	}
+	isRetriedSet := op.Verb == message.VerbSet && !m.IsFirstAttempt
 	switch {
 	case by.First.IsZero():
 	case op.Verb == message.VerbRemove && live.SplitsCounter(nil, by.First):
 		by.First = m.now.Time()
-	case op.Verb == message.VerbSet && !m.Fresh && len(live.Live) < message.SiblingsWarn && !slices.ContainsFunc(live.Live, staysVisible):
+	case isRetriedSet && len(live.Live) < message.SiblingsWarn && !slices.ContainsFunc(live.Live, staysVisible):
 		by.First = chooseEarlier(by.First, m.issuedAt())
 	}
 	return by

@@ -45,15 +45,22 @@ func NewWriter(pool *fanout.Pool, reader Reader) *Writer {
 }
 
 // Request is a write as the coordinating node executes it. The client's options are in [message.Put].
+//
+// It holds data, and answers questions about the write. [preReader] reads other replicas for it, [assigner] or [mutator] computes its new
+// records, and [Replication] sends them.
 type Request struct {
 	message.Put
-	readProgress
+	findings
+
+	// GroupChanges holds changes to several keys that must be stored atomically. Such keys form a group, and
+	// Key then names the record that stands for the whole group. Only a home can store them.
+	GroupChanges []Change
 
 	// These fields describe the attempt.
-	Fresh        bool      // no earlier attempt with this write id can have run
-	isEarlyRetry bool      // it is a retry whose id lies in the future: see [kv.Record.WithEarlyRetry]
-	fallbackFor  kv.NodeID // the replica for which this node is a fallback; zero if it is a replica itself
-	forwardedAt  time.Time // when another node sent it here, in hybrid time; zero if it was not forwarded
+	IsFirstAttempt bool      // see [message.ForwardRequest]; it is also set if the write has no id
+	isEarlyRetry   bool      // it is a retry whose id lies in the future: see [kv.Record.WithEarlyRetry]
+	fallbackFor    kv.NodeID // the replica for which this node is a fallback; zero if it is a replica itself
+	forwardedAt    time.Time // when another node sent it here, in hybrid time; zero if it was not forwarded
 	// ClockOffset is how far the hybrid clock is ahead of the wall clock. Write ids carry wall-clock times,
 	// so add it before comparing them with hybrid times.
 	ClockOffset time.Duration
@@ -67,21 +74,48 @@ type Request struct {
 	isLinked    bool // the bucket is linked to another cluster: see links.go
 	hasBucketN  bool // the request has not chosen another n
 	isUpgraded  bool // no node runs release 0.8
-	// defaultR is the r of an ordinary read. It is set only for the clients' delete: see [Request.planDeleteRead].
+	// defaultR is the r of an ordinary read. It is set only for the clients' delete: see [preReader.planDeleteRead].
 	defaultR quorum.Count
 
-	order  ordering   // how the write is ordered among the key's other writes: [leaderless], unless the bucket is linearizable
-	AtHome HomeFields // zero for a leaderless write
+	isAtHome bool       // the request is part of a [Step], so this node has all committed writes of the key
+	idAtHome kv.WriteID // the result of [Request.clientID] in that case
 
 	externals map[kv.Key]*message.Op // the operations with large values, by record: see [Request.findExternal]
 	lost      *lostAttempt           // the set-if-absent write that lost a race, which VerbAbandon and VerbWithdraw undo
 }
 
-// NewRequest returns the request with which this node coordinates a leaderless write.
-func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Request {
+// findings is what a write has learned about its key, mostly from other replicas.
+type findings struct {
+	// PreRead is the result of reading other replicas before the write, or nil.
+	PreRead *read.Result
+	// readBegan is when that read began, in hybrid time, and hasReadAgain says that it has replaced an outdated one.
+	readBegan    time.Time
+	hasReadAgain bool
+	// allReplicas is the result of a read that serves only to settle pins, or nil.
+	allReplicas *read.Result
+	// hasReadAll says that PreRead has the replies of all n replicas.
+	hasReadAll bool
+	// hasSearched says that the write must go ahead with what it has found: see errUnseen.
+	hasSearched bool
+	// isConfirmed says that an overwrite may replace all versions in PreRead: see [preReader.confirmRead].
+	isConfirmed bool
+	// confirmsValues says that a mutation has found unsettled values, and then replaces only what it has read.
+	confirmsValues bool
+	// renewalQuorums are the replies that PreRead needs to confirm the key's expiry. It is nil unless that read has
+	// searched for a renewal: see [preReader.searchForRenewal].
+	renewalQuorums []quorum.Count
+	// KindsBefore lists the kinds of data that a home has found under the key without a pre-read.
+	KindsBefore []kv.ItemKind
+	// left is what a delete has learned of the key's collections, and hasSoughtItems says that it must not read again for that.
+	left           remainder
+	hasSoughtItems bool
+}
+
+// newRequest returns the request with which this node executes r.
+func newRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Request {
 	in := Request{
-		Put: r.Put, MaxN: max(pl.N, pl.MaxN), fallbackFor: r.FallbackFor, Fresh: r.Fresh || r.Put.WriteID.IsZero(),
-		policy: b.Policy(), maxSiblings: b.MaxSiblings, defaultTTL: b.TTL, factors: b.Factors, order: leaderless{},
+		Put: r.Put, MaxN: max(pl.N, pl.MaxN), fallbackFor: r.FallbackFor, IsFirstAttempt: r.IsFirstAttempt || r.Put.WriteID.IsZero(),
+		policy: b.Policy(), maxSiblings: b.MaxSiblings, defaultTTL: b.TTL, factors: b.Factors,
 	}
 	if r.Clock != 0 {
 		in.forwardedAt = r.Clock.Time()
@@ -89,10 +123,10 @@ func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Reque
 	return in
 }
 
-// beginAttempt is [NewRequest], and adds what depends on this node's clock and cluster.
+// beginAttempt is [newRequest], and adds what depends on this node's clock and cluster.
 func (wr *Writer) beginAttempt(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Request {
-	in := NewRequest(r, pl, b)
-	in.ClockOffset, in.isEarlyRetry = wr.pool.Clock.Ahead(), !in.Fresh && wr.isEarly(in.WriteID)
+	in := newRequest(r, pl, b)
+	in.ClockOffset, in.isEarlyRetry = wr.pool.Clock.Ahead(), !in.IsFirstAttempt && wr.isEarly(in.WriteID)
 	in.hasBucketN, in.isUpgraded = pl.N == b.NOrDefault(wr.pool.Defaults.N), wr.pool.OldestRelease() >= release.V09
 	if in.Sloppy { // see selectWriteFactors
 		in.factors |= wr.pool.ResolveN(in.Key.Bucket, b, in.Options).Factors
@@ -108,7 +142,7 @@ func (wr *Writer) beginAttempt(r message.ForwardRequest, pl quorum.Plan, b *buck
 // RecordKeys returns the keys of the records that the write may change or must read. They are, in order: the
 // key's main record, the collection items of the operations, and the receipts that deduplicate increments.
 func (in *Request) RecordKeys() []kv.Key {
-	if in.AtHome.GroupChanges != nil {
+	if in.GroupChanges != nil {
 		return in.groupKeys()
 	}
 	keys := append(make([]kv.Key, 0, 1+2*len(in.Ops)), in.Key)
@@ -151,34 +185,6 @@ func (in *Request) ItemsToRead() *message.ItemQuery {
 		u.Items[i] = message.Item{Kind: k.Kind, Name: k.Item}
 	}
 	return u
-}
-
-// findExternal returns the bytes of v, a large value in the given record, if one of the write's operations carries
-// them. The checksum alone would not do, because a client can choose two values that have the same.
-func (in *Request) findExternal(record kv.Key, v kv.Version) ([]byte, bool) {
-	if in.externals == nil { // index all values once, since a write may bring thousands
-		in.externals = make(map[kv.Key]*message.Op)
-		changes := in.AtHome.GroupChanges
-		if changes == nil {
-			changes = []Change{{Key: in.Key, Ops: in.Ops}}
-		}
-		for _, change := range changes {
-			for i := range change.Ops {
-				if op := &change.Ops[i]; max(len(op.Value), len(op.NameTail)) > kv.InlineLimit {
-					in.externals[op.Item.Of(change.Key)] = op
-				}
-			}
-		}
-	}
-	op := in.externals[record]
-	if op == nil {
-		return nil, false
-	}
-	value := op.Value
-	if kv.IsNameTail(v) {
-		value = []byte(op.NameTail)
-	}
-	return value, uint64(len(value)) == v.Value.Length && kv.Checksum(value) == v.Value.Checksum
 }
 
 // Admit validates a write, and fills in the defaults of its bucket and of the cluster.

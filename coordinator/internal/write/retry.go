@@ -15,33 +15,45 @@ import (
 // earlier one, or must be refused because nobody can tell. It also says when the other replicas must be asked first,
 // and what a new attempt leaves behind for the others to find. kv/DESIGN.md lists that evidence.
 
-// classifyAttempt decides what a put or delete is to the record base. It returns the dot of the attempt that the write
-// repeats, or zero if the write is new. The error is errUnseen if other replicas must be read first, and otherwise
-// refuses the write.
-func (in *Request) classifyAttempt(base kv.Record, now time.Time) (earlier vclock.Dot, err error) {
-	if dots := base.Attempts(in.WriteID); len(dots) > 0 && !in.WriteID.IsZero() {
-		return dots[0], in.checkSameWrite(base, dots[0])
+// clientID returns the id that all attempts at the request share, or zero.
+func (in *Request) clientID() kv.WriteID {
+	if in.isAtHome {
+		return in.idAtHome
 	}
-	if kept, _ := base.Answered(in.WriteID); string(kept) == refusalReply {
+	return in.WriteID
+}
+
+// mayArriveLate reports whether an attempt at the write may be applied after newer writes, which it must spare. A write without an id
+// is never retried, and a home recognizes every retry.
+func (in *Request) mayArriveLate() bool { return !in.isAtHome && !in.WriteID.IsZero() }
+
+// findEarlierAttempt returns the dot that an earlier attempt at a put or delete has in the record base, or zero if the
+// write is new. The error is errUnseen if other replicas must be read first, and otherwise
+// refuses the write.
+func (a *assigner) findEarlierAttempt(base kv.Record, now time.Time) (earlier vclock.Dot, err error) {
+	if dots := base.Attempts(a.WriteID); len(dots) > 0 && !a.WriteID.IsZero() {
+		return dots[0], a.checkSameWrite(base, dots[0])
+	}
+	if kept, _ := base.Answered(a.WriteID); string(kept) == refusalReply {
 		return earlier, &kv.Error{Code: kv.CodePrecondition, Outcome: kv.NotApplied, Message: refusedBefore}
 	}
-	if err := in.CheckID(base, now); err != nil {
+	if err := a.CheckID(base, now); err != nil {
 		return earlier, err
 	}
-	if !in.Searched && in.needsOtherReplicas(base, now) {
+	if !a.hasSearched && a.needsOtherReplicas(base, now) {
 		return earlier, errUnseen
 	}
 	return earlier, nil
 }
 
 // checkSameWrite refuses a write whose ID belongs to another value, which base holds under the given dot.
-func (in *Request) checkSameWrite(base kv.Record, dot vclock.Dot) error {
+func (a *assigner) checkSameWrite(base kv.Record, dot vclock.Dot) error {
 	at := slices.IndexFunc(base.Live, func(v kv.Version) bool { return v.Dot == dot })
 	if at < 0 {
 		return nil
 	}
 	s := &base.Live[at].Value
-	if (s.Kind == kv.KindTombstone) == in.Tombstone && s.Checksum == kv.Checksum(in.Value) && s.Length == uint64(len(in.Value)) {
+	if (s.Kind == kv.KindTombstone) == a.Tombstone && s.Checksum == kv.Checksum(a.Value) && s.Length == uint64(len(a.Value)) {
 		return nil
 	}
 	return &kv.Error{
@@ -70,7 +82,7 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 			Message: fmt.Sprintf("the write id was issued %v in the future: correct the client's clock, then write under a new id",
 				(-age).Round(time.Second)),
 		}
-	case id.Compare(base.IDFloor) <= 0 && !in.Fresh, base.MayHaveForgottenRetry(id, now.Add(-in.ClockOffset)), base.DroppedAnswer(id):
+	case id.Compare(base.IDFloor) <= 0 && !in.IsFirstAttempt, base.MayHaveForgottenRetry(id, now.Add(-in.ClockOffset)), base.DroppedAnswer(id):
 		return forgottenIDError()
 	case (in.isMajorityOverwrite() || in.isMajorityValueChange()) && base.HasNotice(id):
 		return errBeingReplaced
@@ -88,7 +100,7 @@ func forgottenIDError() error {
 	}
 }
 
-// errBeingReplaced refuses an overwrite whose other attempt is known only from a notice: see [Request.planWriteBack].
+// errBeingReplaced refuses an overwrite whose other attempt is known only from a notice: see [preReader.planWriteBack].
 // The replica that holds that attempt, or has stored its successor, accepts the write as a repeat.
 var errBeingReplaced = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
@@ -123,7 +135,7 @@ func (m *mutator) isExpiryRepeat(r, live kv.Record) (bool, error) {
 		return true, nil
 	case r.MayHaveForgottenRetry(m.WriteID, m.now.Time().Add(-m.ClockOffset)):
 		return false, forgottenIDError()
-	case m.Fresh:
+	case m.IsFirstAttempt:
 		return false, nil
 	}
 	return false, m.CheckID(r, m.author.Stamp.Time())
@@ -142,7 +154,7 @@ func (m *mutator) isIncrementRepeat(counter, receipt kv.Record) (bool, error) {
 	if slices.ContainsFunc(receipt.Increments(), func(i kv.Increment) bool { return counter.Clock.Covers(i.Dot) }) {
 		return true, nil
 	}
-	if m.Fresh { // a retry would have left the receipt, however many ids the counter has forgotten
+	if m.IsFirstAttempt { // a retry would have left the receipt, however many ids the counter has forgotten
 		counter.IDFloor = kv.WriteID{}
 	}
 	return false, m.CheckID(counter, m.author.Stamp.Time())
@@ -175,17 +187,17 @@ func (in *Request) checkAttemptAtHome(records []kv.Record) error {
 var errUnseen = errors.New("the write depends on what other replicas hold")
 
 // needsOtherReplicas reports whether the local record is not enough for the write.
-func (in *Request) needsOtherReplicas(base kv.Record, now time.Time) bool {
-	return !base.Clock.Dominates(in.Token.Seen) || in.mayRestartTTL(now) || in.isLongDelayed(now) ||
-		in.replacesForgottenAttempt(base, now) || (in.isRetryableOverwrite() && in.mayBeLate(base, now))
+func (a *assigner) needsOtherReplicas(base kv.Record, now time.Time) bool {
+	return !base.Clock.Dominates(a.Token.Seen) || a.mayRestartTTL(now) || a.isLongDelayed(now) ||
+		a.replacesForgottenAttempt(base, now) || (a.isRetryableOverwrite() && a.mayBeLate(base, now))
 }
 
 // replacesForgottenAttempt reports whether the client's context names a value in base that only some replicas had, and whose ID
 // the record forgets. The others may hold a retry of that write, which must be replaced too.
-func (in *Request) replacesForgottenAttempt(base kv.Record, now time.Time) bool {
-	return slices.ContainsFunc(in.Token.Attempts, func(a vclock.Attempt) bool {
-		id := kv.WriteID(a.WriteID)
-		return base.Holds(a.Dot) && (id.Compare(base.IDFloor) <= 0 || id.Issued().Before(in.forgetBefore(now)))
+func (a *assigner) replacesForgottenAttempt(base kv.Record, now time.Time) bool {
+	return slices.ContainsFunc(a.Token.Attempts, func(named vclock.Attempt) bool {
+		id := kv.WriteID(named.WriteID)
+		return base.Holds(named.Dot) && (id.Compare(base.IDFloor) <= 0 || id.Issued().Before(a.forgetBefore(now)))
 	})
 }
 
@@ -218,8 +230,8 @@ func (in *Request) checkReadIsRecent(own kv.Record, now time.Time) error {
 
 // mayRestartTTL reports whether a put with a TTL is so late that it must first search the replicas for its write id. Another
 // attempt may have been acknowledged, and have expired since. A second copy with a later timestamp would bring the value back.
-func (in *Request) mayRestartTTL(now time.Time) bool {
-	return in.TTL > 0 && in.mayBeOlderThan(message.MinTTL, now)
+func (a *assigner) mayRestartTTL(now time.Time) bool {
+	return a.TTL > 0 && a.mayBeOlderThan(message.MinTTL, now)
 }
 
 // mayBeLate reports whether an overwrite below a majority should wait for slow replicas, which may have another attempt,
@@ -239,7 +251,7 @@ func (in *Request) isOldBySuccessor(r kv.Record, now time.Time) bool {
 }
 
 // hidesItsAge reports whether the write is a retry, or has an ID from the future. Another attempt may then be of any age.
-func (in *Request) hidesItsAge(now time.Time) bool { return !in.Fresh || in.hasEarlyID(now) }
+func (in *Request) hidesItsAge(now time.Time) bool { return !in.IsFirstAttempt || in.hasEarlyID(now) }
 
 func (in *Request) hasEarlyID(now time.Time) bool {
 	return kv.IsEarly(in.WriteID, now.Add(-in.ClockOffset))
@@ -252,27 +264,27 @@ const overtakingTime = 100 * time.Millisecond
 // looksOvertaken reports whether a write below a majority has read versions in found that may have followed an acknowledged retry of it.
 // The read has ended with a majority of the replies, but that retry may be on only one of the other replicas. If the ID comes from a
 // fast clock, any version may be the later one.
-func (in *Request) looksOvertaken(found kv.Record, now time.Time) bool {
+func (pre *preReader) looksOvertaken(found kv.Record, now time.Time) bool {
 	isLater := func(v kv.Version) bool {
 		id := v.Value.WriteID
-		return isAfter(v.Value.Stamp, in.issuedAt()) && (id.IsZero() || id.Issued().After(in.WriteID.Issued()))
+		return isAfter(v.Value.Stamp, pre.issuedAt()) && (id.IsZero() || id.Issued().After(pre.WriteID.Issued()))
 	}
-	isOld := in.isOldBySuccessor(found, now) || (in.mayBeOlderThan(overtakingTime, now) && slices.ContainsFunc(found.Live, isLater))
-	return !in.W.IsLocal() && len(found.Live) > 0 && (in.hasEarlyID(now) || isOld) && in.hasReadQuorum()
+	isOld := pre.isOldBySuccessor(found, now) || (pre.mayBeOlderThan(overtakingTime, now) && slices.ContainsFunc(found.Live, isLater))
+	return !pre.W.IsLocal() && len(found.Live) > 0 && (pre.hasEarlyID(now) || isOld) && pre.hasReadQuorum()
 }
 
-// isOvertakenMutation applies [Request.looksOvertaken] to the records that a mutation below a majority changes. An increment replaces
+// isOvertakenMutation applies [preReader.looksOvertaken] to the records that a mutation below a majority changes. An increment replaces
 // nothing, so it need not find its other attempts.
-func (in *Request) isOvertakenMutation(now time.Time) bool {
+func (pre *preReader) isOvertakenMutation(now time.Time) bool {
 	replaces := func(op message.Op) bool {
 		return op.Verb == message.VerbSet || op.Verb == message.VerbRemove || op.Verb == message.VerbExpire
 	}
-	if !in.mayMutateAlone() || !in.order.mayArriveLate(in.WriteID) || !slices.ContainsFunc(in.Ops, replaces) || in.isMinorityRetry() {
+	if !pre.mayMutateAlone() || !pre.mayArriveLate() || !slices.ContainsFunc(pre.Ops, replaces) || pre.isMinorityRetry() {
 		return false
 	}
-	changesKey := slices.ContainsFunc(in.Ops, func(op message.Op) bool { return op.Item.Kind == 0 })
-	for i := range len(in.PreRead.Items) + 1 {
-		if (i > 0 || changesKey) && in.looksOvertaken(in.PreRead.RecordAt(i).Merged, now) {
+	changesKey := slices.ContainsFunc(pre.Ops, func(op message.Op) bool { return op.Item.Kind == 0 })
+	for i := range len(pre.PreRead.Items) + 1 {
+		if (i > 0 || changesKey) && pre.looksOvertaken(pre.PreRead.RecordAt(i).Merged, now) {
 			return true
 		}
 	}
@@ -289,10 +301,10 @@ func (in *Request) issuedAt() time.Time { return in.WriteID.Issued().Add(in.Cloc
 
 // isMinorityRetry reports whether PreRead has an earlier attempt of a write below a majority. Another read may miss that attempt
 // although it was acknowledged, and the write would then be applied twice.
-func (in *Request) isMinorityRetry() bool {
-	for i := range len(in.PreRead.Items) + 1 {
-		if len(in.PreRead.RecordAt(i).Merged.Attempts(in.WriteID)) > 0 {
-			return !in.needsMajority()
+func (pre *preReader) isMinorityRetry() bool {
+	for i := range len(pre.PreRead.Items) + 1 {
+		if len(pre.PreRead.RecordAt(i).Merged.Attempts(pre.WriteID)) > 0 {
+			return !pre.needsMajority()
 		}
 	}
 	return false
@@ -300,7 +312,7 @@ func (in *Request) isMinorityRetry() bool {
 
 // markRetry returns r, which this attempt has written, with markers if the first attempt may still arrive.
 func (in *Request) markRetry(r kv.Record) kv.Record {
-	if in.Fresh || !in.order.mayArriveLate(in.WriteID) {
+	if in.IsFirstAttempt || !in.mayArriveLate() {
 		return r
 	}
 	// Every cycle of writes includes a retry, and ends before the retry's ID is forgotten.
@@ -319,10 +331,10 @@ func (wr *Writer) isEarly(id kv.WriteID) bool { return kv.IsEarly(id, wr.pool.Cl
 
 // replaceRetries removes from r the other copies of the writes that the client's token replaces, and keeps later
 // retries of those writes from adding new ones.
-func (in *Request) replaceRetries(r kv.Record) kv.Record {
-	for _, a := range in.Token.Attempts {
-		if a.WriteID != in.WriteID {
-			r = r.WithAttempt(a.WriteID, a.Dot)
+func (a *assigner) replaceRetries(r kv.Record) kv.Record {
+	for _, named := range a.Token.Attempts {
+		if named.WriteID != a.WriteID {
+			r = r.WithAttempt(named.WriteID, named.Dot)
 		}
 	}
 	return r

@@ -20,7 +20,7 @@ func (wr *Writer) Route(ctx context.Context, p message.Put) (message.PutResult, 
 	if p.TTL > 0 && p.Expires == 0 && len(p.Ops) == 0 && wr.pool.Clock.Runs() { // fix the time now, so that all attempts expire together
 		p.Expires = wr.pool.Clock.EndAfter(p.TTL)
 	}
-	r := &router{wr: wr, put: p, newID: p.FirstAttempt, need: p.W.Number()}
+	r := &router{wr: wr, put: p, hasFirstAttempt: p.FirstAttempt, need: p.W.Number()}
 	for tries := 1; ; tries++ { // the loop repeats only if a replica knows a newer ring
 		pl, err := wr.pool.ChooseReplicas(p.Key, p.Options)
 		if err == nil {
@@ -119,26 +119,26 @@ type attempt = fanout.Outcome[candidate, message.PutResult]
 // the write. Replicas then count both attempts as one, as long as the key remembers their write id. If this
 // node is a replica, it goes first, and no other candidate is tried meanwhile.
 type router struct {
-	wr         *Writer
-	put        message.Put // the write, whose id is the same in all attempts
-	newID      bool
-	need       int // how many replicas must acknowledge; 0 for a w such as "quorum" until the replicas are known
-	candidates []candidate
-	calls      *fanout.Calls[candidate, message.PutResult]
-	tried      int
-	refused    []kv.Failure
-	first      *kv.Error // the first error of type kv.Error with which a candidate refused the write
-	sameCode   bool      // all refusals so far have the same error code; unreachable candidates are ignored
-	inDoubt    bool      // an attempt may have been applied, or may be yet
+	wr              *Writer
+	put             message.Put // the write, whose id is the same in all attempts
+	hasFirstAttempt bool        // the first attempt is among this node's: the client says so, or this node has issued the id
+	need            int         // how many replicas must acknowledge; 0 for a w such as "quorum" until the replicas are known
+	candidates      []candidate
+	calls           *fanout.Calls[candidate, message.PutResult]
+	tried           int
+	refused         []kv.Failure
+	firstRefusal    *kv.Error // the first error of type kv.Error with which a candidate refused the write
+	sameCode        bool      // all refusals so far have the same error code; unreachable candidates are ignored
+	inDoubt         bool      // an attempt may have been applied, or may be yet
 
 	busy          []candidate // the candidates that have refused the write because they were overloaded
 	spaceRefusals int         // how many candidates have refused the write for lack of space
 
-	firstAt  kv.NodeID // the node of the first attempt, which is the only one that may move: see [mayMove]
-	hasMoved bool
+	triedFirst kv.NodeID // the candidate that was tried first, which is the only one that the write may leave early: see [mayMove]
+	hasMoved   bool
 
-	freshAt    kv.NodeID          // the node that was told that it makes the first attempt, if any
-	unrecorded *message.PutResult // the result of a first attempt that needs a retry to record its write id
+	firstAttemptAt kv.NodeID          // the node that was told that it makes the first attempt, if any
+	unrecorded     *message.PutResult // the result of a first attempt that needs a retry to record its write id
 }
 
 // adoptPlan checks w against the replicas in pl, and forgets the candidates of an earlier plan.
@@ -187,7 +187,7 @@ func (r *router) shouldRetry(ctx context.Context, err error, pause time.Duration
 // beginPass prepares to try each other candidate once. ownRefusal is this node's error, if it has tried to coordinate the write.
 // beginPass returns an error if that refusal is final.
 func (r *router) beginPass(pl quorum.Plan, ownRefusal error) error {
-	r.tried, r.refused, r.first, r.sameCode = 0, nil, nil, true
+	r.tried, r.refused, r.firstRefusal, r.sameCode = 0, nil, nil, true
 	r.spaceRefusals, r.busy = 0, nil
 	if r.candidates == nil {
 		r.candidates = r.wr.listCandidates(pl, r.put)
@@ -208,8 +208,10 @@ func (r *router) openAttempts() int {
 	return r.calls.Open
 }
 
-// isFirst reports whether no earlier attempt can have run under the write id.
-func (r *router) isFirst() bool { return r.newID && r.openAttempts() == 0 && !r.inDoubt }
+// isFirstAttempt reports whether no earlier attempt can have run under the write id.
+func (r *router) isFirstAttempt() bool {
+	return r.hasFirstAttempt && r.openAttempts() == 0 && !r.inDoubt
+}
 
 // tryOthers forwards the write to the best candidate, and to the next whenever one refuses it. A replica refuses a write that has waited
 // in its queue for a few milliseconds, or for up to 200 ms: see [Writer.chooseQueueLimit]. If a candidate stays silent for about
@@ -259,7 +261,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutResu
 // needsRecordedID reports whether the successful attempt a must be repeated before the write is acknowledged. That is so for a first
 // attempt while another may still take effect. Only a retry leaves the lasting evidence that makes all other attempts do nothing.
 func (r *router) needsRecordedID(a attempt) bool {
-	return a.From.node == r.freshAt && r.unrecorded == nil && (r.openAttempts() > 0 || r.inDoubt)
+	return a.From.node == r.firstAttemptAt && r.unrecorded == nil && (r.openAttempts() > 0 || r.inDoubt)
 }
 
 // rescueLate forwards the write to the next candidate node too, because earlier attempts have not replied in
@@ -294,7 +296,7 @@ func (r *router) tryNext(ctx context.Context, pl quorum.Plan) bool {
 // startAttempt sends the write to a candidate. The result arrives in r.calls.
 func (r *router) startAttempt(ctx context.Context, pl quorum.Plan, to candidate) {
 	if to.node != r.wr.pool.Self && r.put.WriteID.IsZero() {
-		r.put.WriteID, r.newID = kv.NewForwardingID(r.wr.pool.Now(), r.wr.pool.Random), true
+		r.put.WriteID, r.hasFirstAttempt = kv.NewForwardingID(r.wr.pool.Now(), r.wr.pool.Random), true
 	}
 	req := r.buildRequest(pl, to)
 	to.sent = time.Now()
@@ -304,8 +306,8 @@ func (r *router) startAttempt(ctx context.Context, pl quorum.Plan, to candidate)
 	if to.fallbackFor != 0 {
 		fanout.MarkFallback(trace.From(ctx), to.node, to.fallbackFor)
 	}
-	if req.Fresh {
-		r.freshAt = to.node
+	if req.IsFirstAttempt {
+		r.firstAttemptAt = to.node
 	}
 	if to.node != r.wr.pool.Self {
 		r.wr.Forward(ctx, pl, to.node, &req, r.calls.Expect(to))
@@ -317,11 +319,11 @@ func (r *router) startAttempt(ctx context.Context, pl quorum.Plan, to candidate)
 
 // buildRequest returns the request for the next attempt.
 func (r *router) buildRequest(pl quorum.Plan, to candidate) message.ForwardRequest {
-	req := message.ForwardRequest{Put: r.put, FallbackFor: to.fallbackFor, Fresh: r.isFirst(), Factors: pl.Factors}
-	if r.firstAt != 0 { // a write that has moved once waits where it is, or a stall of all disks would send it in circles
+	req := message.ForwardRequest{Put: r.put, FallbackFor: to.fallbackFor, IsFirstAttempt: r.isFirstAttempt(), Factors: pl.Factors}
+	if r.triedFirst != 0 { // a write that has moved once waits where it is, or a stall of all disks would send it in circles
 		req.Put.Hedge = message.HedgeOff
 	}
-	r.firstAt = cmp.Or(r.firstAt, to.node)
+	r.triedFirst = cmp.Or(r.triedFirst, to.node)
 	return req
 }
 
@@ -359,8 +361,8 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 		r.inDoubt, r.sameCode = true, false
 	case message.Harmless:
 		if e, isKV := errors.AsType[*kv.Error](a.Err); isKV {
-			r.sameCode = r.sameCode && (r.first == nil || r.first.Code == e.Code)
-			if r.first = cmp.Or(r.first, e); e.Code == kv.CodeOverloaded {
+			r.sameCode = r.sameCode && (r.firstRefusal == nil || r.firstRefusal.Code == e.Code)
+			if r.firstRefusal = cmp.Or(r.firstRefusal, e); e.Code == kv.CodeOverloaded {
 				r.busy = append(r.busy, a.From)
 			}
 		}
@@ -407,8 +409,8 @@ func (r *router) hasWrongClientClock(err error) bool {
 // exhaustedError returns the error for a write that no candidate has accepted. If all reachable candidates refused for
 // the same reason, it returns that refusal.
 func (r *router) exhaustedError(ctx context.Context, pl quorum.Plan) error {
-	if r.sameCode && r.first != nil {
-		return r.first
+	if r.sameCode && r.firstRefusal != nil {
+		return r.firstRefusal
 	}
 	failed := r.refused
 	for _, id := range pl.Owners(pl.N) {

@@ -66,7 +66,6 @@ type view struct {
 type searchCluster struct {
 	message.Cluster
 	Reader
-	leaderless
 
 	t        *testing.T
 	writer   *Writer
@@ -108,7 +107,7 @@ func newSearchCluster(t *testing.T, b bucket.Entry, oldest release.Number) *sear
 	c.empty = replica{contents: c.intern(contents{})}
 	c.plan = quorum.NewPartitionPlan(coordtest.View(t, coordtest.Layout(t, 1, nil, coordtest.Members(3)...)), 0, 3)
 	pool := fanout.NewPool(fanout.Config{
-		Self: 1, Cluster: c, Local: searchStore{cluster: c},
+		Self: 1, Cluster: c, Local: searchStore{cluster: c}, Replicas: searchPeers{},
 		Defaults:      fanout.Defaults{N: 3, R: quorum.Quorum, W: quorum.Quorum, Timeout: time.Second},
 		Bucket:        func(string) (bucket.Entry, error) { return b, nil },
 		OldestRelease: func() release.Number { return oldest },
@@ -141,6 +140,11 @@ func (s searchStore) Kinds(_ kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known b
 	}
 	return kinds, true
 }
+
+// searchPeers reports all replicas as connected.
+type searchPeers struct{ message.Replicas }
+
+func (searchPeers) Connected(kv.NodeID) bool { return true }
 
 // listItems returns the writes whose members are not older than since.
 func (r *contents) listItems(since kv.HLC) (writes set) {
@@ -341,8 +345,8 @@ func (*searchCluster) FetchBlob(_ context.Context, _ kv.Key, _ *read.Result, d v
 }
 
 // submit takes the place of the local store.
-func (c *searchCluster) submit(rep *Replication, pl quorum.Plan) (*Replication, error) {
-	rep.SetSlots(pl)
+func (c *searchCluster) submit(rep *leaderlessWrite) error {
+	rep.SetSlots(c.plan)
 	c.run.isSubmitted = true
 	records := make([]kv.Record, 0, len(rep.Slots))
 	records = append(records, c.run.held.own)
@@ -350,7 +354,7 @@ func (c *searchCluster) submit(rep *Replication, pl quorum.Plan) (*Replication, 
 		records = append(records, c.run.held.receipts[c.run.findItem(slot.Key)])
 	}
 	records[0].Mine = kv.Mine{Actor: c.run.mine, Session: 1}
-	return rep, c.decide(rep, message.SlotState{Records: records, Session: 1, InSync: true})
+	return rep.assignVersion(message.SlotState{Records: records, Session: 1, InSync: true})
 }
 
 func (run *attemptRun) buildPut() message.Put {
@@ -408,14 +412,18 @@ func (c *searchCluster) runAttempt(run *attemptRun) bool {
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	in := wr.beginAttempt(message.ForwardRequest{Put: p, Fresh: run.isFirst}, c.plan, &c.bucket)
-	reads := in.planRead(wr.pool.Self, run.at)
+	in := wr.beginAttempt(message.ForwardRequest{Put: p, IsFirstAttempt: run.isFirst}, c.plan, &c.bucket)
+	pre := wr.newPreReader(&in, c.plan)
+	pre.planFirstRead(run.at)
 	if !run.withdrawn.IsZero() {
 		lost := &lostAttempt{claims: map[message.Item]vclock.Dot{{}: run.withdrawn}}
-		in, reads = (&Replication{Request: in}).followUp(message.VerbWithdraw, lost), readPlan{}
+		pre = wr.newPreReader(new((&Replication{Request: &in}).followUp(message.VerbWithdraw, lost)), c.plan)
 	}
-	in.order = c
-	rep, err := wr.assignVersion(context.Background(), c.plan, in, reads)
+	var rep *leaderlessWrite
+	err = pre.repeatUntilAssigned(context.Background(), func() error {
+		rep = wr.newLeaderlessWrite(context.Background(), &pre)
+		return c.submit(rep)
+	})
 	if err != nil || len(rep.Changes) == 0 {
 		return false
 	}

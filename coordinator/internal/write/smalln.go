@@ -16,35 +16,54 @@ import (
 // announcementPoll is how often a write checks whether all nodes have learned of its smaller n.
 const announcementPoll = 3 * time.Millisecond
 
-// coordinateSmallN coordinates a write with a smaller n than that of its bucket b. The write may keep to its own replicas only if
+// hasSmallN reports whether the replicas in pl are fewer than those of the bucket b.
+func (wr *Writer) hasSmallN(pl quorum.Plan, b *bucket.Entry) bool {
+	return max(pl.N, pl.MaxN) < b.NOrDefault(wr.pool.Defaults.N) && wr.pool.SmallN != nil
+}
+
+// smallNWrite is a write in progress with a smaller n than that of its bucket.
+type smallNWrite struct {
+	pool       *fanout.Pool
+	bucket     string
+	n, bucketN int
+	isReported bool // the other nodes are being told of such writes
+	isWidened  bool // the write goes to all the bucket's replicas
+}
+
+// beginSmallN prepares a write with a smaller n than that of its bucket b. The write may keep to its own replicas only if
 // all nodes know that the bucket has such keys. Otherwise:
 //
 //  1. This node stores the only copy of a key, and acknowledges it.
 //  2. Another node, which does not know of that, reads a quorum of the other replicas.
 //  3. It reports the key as missing, or deletes it without effect.
 //
-// Until all nodes know, the write therefore goes to all the bucket's replicas, and needs their quorum too. A sloppy write does not,
-// because no read is guaranteed to see it anyway.
-func (wr *Writer) coordinateSmallN(
-	ctx context.Context, pl quorum.Plan, req message.ForwardRequest, b *bucket.Entry,
-) (message.PutResult, error) {
-	name, n := req.Put.Key.Bucket, b.NOrDefault(wr.pool.Defaults.N)
-	age, isReported := wr.pool.SmallN.BeginWrite(name, pl.N)
-	if isReported {
-		defer wr.pool.SmallN.EndWrite(name)
+// Until all nodes know, the write therefore goes to all the bucket's replicas, and needs their quorum too: beginSmallN changes
+// pl and p. A sloppy write stays as it is, because no read is guaranteed to see it anyway. The caller must call [smallNWrite.end].
+func (wr *Writer) beginSmallN(ctx context.Context, pl *quorum.Plan, p *message.Put, b *bucket.Entry) smallNWrite {
+	s := smallNWrite{pool: wr.pool, bucket: p.Key.Bucket, bucketN: b.NOrDefault(wr.pool.Defaults.N)}
+	var age time.Duration
+	age, s.isReported = wr.pool.SmallN.BeginWrite(s.bucket, pl.N)
+	if p.Sloppy || (s.isReported && wr.awaitAnnouncement(ctx, s.bucket, age)) {
+		return s
 	}
-	if req.Put.Sloppy || (isReported && wr.awaitAnnouncement(ctx, name, age)) {
-		return wr.coordinateOn(ctx, pl, req, b)
+	*pl, p.W = pl.WidenWrite(s.bucketN, p.W)
+	s.n, s.isWidened = pl.N, true
+	return s
+}
+
+// end records that the write has ended with err, and returns the error for the client.
+func (s smallNWrite) end(err error) error {
+	if s.isReported {
+		s.pool.SmallN.EndWrite(s.bucket)
 	}
-	pl, req.Put.W = pl.WidenWrite(n, req.Put.W)
-	done, err := wr.coordinateOn(ctx, pl, req, b)
-	if e, ok := errors.AsType[*kv.Error](err); ok && len(e.Failed) > 0 {
-		explained := *e
-		explained.Message += fmt.Sprintf("; until all nodes know that the bucket has keys with n=%d, "+
-			"such a write also needs the quorum for n=%d, unless it has sloppy=true", pl.N, n)
-		err = &explained
+	e, ok := errors.AsType[*kv.Error](err)
+	if !s.isWidened || !ok || len(e.Failed) == 0 {
+		return err
 	}
-	return done, err
+	explained := *e
+	explained.Message += fmt.Sprintf("; until all nodes know that the bucket has keys with n=%d, "+
+		"such a write also needs the quorum for n=%d, unless it has sloppy=true", s.n, s.bucketN)
+	return &explained
 }
 
 // awaitAnnouncement reports whether all nodes know of this node's writes with a smaller n to a bucket. age is how long this node has

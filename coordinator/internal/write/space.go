@@ -16,35 +16,29 @@ func (in *Request) NeedsSpace() bool { return !in.Drains && !in.OnlyRemoves() }
 //  2. The bucket reaches its quota.
 //  3. The retry is reported as not applied, so the client later sends the increment again under a new id.
 func (rep *Replication) checkSpace(isRepeat bool) error {
-	in, space := &rep.Request, rep.wr.pool.Space
+	in, space := rep.Request, rep.wr.pool.Space
 	if isRepeat || !in.NeedsSpace() {
 		return nil
 	}
 	if err := space.CheckQuota(in.Key.Bucket, 1); err != nil {
 		return err
 	}
-	if home := in.AtHome.Home; home != nil {
-		return home.CheckDisks()
+	if rep.home != nil {
+		return rep.home.CheckDisks()
 	}
 	return space.CheckDisk()
 }
 
 // mayUseReserves reports whether the other replicas are to store the write even on a full disk. They cannot tell from the
 // records, because a pop rewrites a part of its list, and is first stored in a log.
-func (rep *Replication) mayUseReserves() bool {
-	needsSpace := rep.Request.NeedsSpace()
-	if round := rep.Request.AtHome.round; round != nil {
-		needsSpace = round.NeedsSpace()
-	}
-	return !needsSpace
-}
+func (rep *Replication) mayUseReserves() bool { return !rep.Request.NeedsSpace() && !rep.growsLog }
 
 func hasRepeat(records []mutatedRecord) bool {
 	return slices.ContainsFunc(records, func(m mutatedRecord) bool { return m.repeated })
 }
 
 // mayBeRetry reports whether the client or this node may have made an earlier attempt at the write.
-func (r *router) mayBeRetry() bool { return !r.put.WriteID.IsZero() && !r.isFirst() }
+func (r *router) mayBeRetry() bool { return !r.put.WriteID.IsZero() && !r.isFirstAttempt() }
 
 // classifyFailure is [message.ConsequenceOf], except that a retry goes on after it was refused by a quota. Another replica
 // may hold its earlier attempt.

@@ -48,7 +48,7 @@ func (s *Service) newTypeCall(x *httpd.Exchange, known []parse.Param[keyParams])
 
 // newMutation returns the coordinator request that applies ops to the call's key.
 func (c *call) newMutation(ops []coordinator.Op) coordinator.Mutation {
-	return coordinator.Mutation{Options: c.params.Options, Key: c.key, Ops: ops, WriteID: c.writeID, First: c.firstAttempt}
+	return coordinator.Mutation{Options: c.params.Options, Key: c.key, Ops: ops, WriteID: c.writeID, FirstAttempt: c.firstAttempt}
 }
 
 // applyOps passes ops to the coordinator, and adds the headers of a successful write to the response. An
