@@ -124,7 +124,11 @@ func TestUpgrade(t *testing.T) {
 		l.awaitWrites(lightRate)
 		s.restartAs(clustertest.Binary, p)
 		addEverywhere()
-		if i == 0 { // add a node while most members still run the previous release
+		if i == 0 { // most members still run the previous release
+			// The Helm chart runs the previous release's command in each pod that it replaces.
+			if out, err := s.Run(s.previous, "cluster", "ok-to-stop", "--self", "--wait=1m", "--endpoint="+nodes[1].Listen); err != nil {
+				t.Errorf("broken: a node of the previous release cannot check its upgraded peer: %v\n%s", err, out)
+			}
 			newcomer := s.NewNode(members, manualJoin, longTimeout)
 			clustertest.StartAll(newcomer)
 			s.MustCLI(nodes[members-1].URL, "cluster", "join", newcomer.Name, "--yes", "--wait")
