@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/dev/trials"
+	"github.com/starling-kv/starling/kv"
 )
 
 var selected = flag.String("examples", "", "measure only the examples that match this regular expression, and log their counts")
@@ -147,7 +148,8 @@ func (c *cluster) forEachExample(s state, visit func(statement, example)) {
 	for _, st := range statements {
 		for _, e := range st.examples {
 			_, request := e.splitSteps()
-			applies := !st.has(onlyLeaderless)
+			spansGroups := !kv.IsOneGroup(c.bucket) && !isHTTP(request) && strings.Contains(request, "<~%")
+			applies := !st.has(onlyLeaderless) && !spansGroups
 			if c.leaderless {
 				applies = isHTTP(request) && !st.has(onlyLinearizable)
 			}
@@ -174,8 +176,15 @@ func (c *cluster) createState(s state) {
 func (c *cluster) fill(n int) {
 	c.size = n
 	c.fillCollections("m", n)
-	c.sendInParts("MSET", "~% v", n)
-	c.send(fmt.Sprintf("SET @text %s ; SET @word v ; SET @number 1 ; PFADD @hll a b", strings.Repeat("x", 100*n)))
+	if kv.IsOneGroup(c.bucket) {
+		c.sendInParts("MSET", "~% v", n)
+	} else {
+		c.sendInParts("PING", "; SET ~% v", n)
+	}
+	c.send(fmt.Sprintf("SET @text %s ; SET @word v ; SET @number 1", strings.Repeat("x", 100*n)))
+	if !c.leaderless {
+		c.send("PFADD @hll a b")
+	}
 	c.send("SADD @three m00030 m00031 other ; ZADD @zthree 1 m00030 2 m00031 3 other")
 }
 
@@ -206,7 +215,7 @@ func (c *cluster) sendInParts(command, arguments string, n int) {
 // fillAndExpire leaves n expired items in each collection. They sort before those of the examples.
 func (c *cluster) fillAndExpire(n int) {
 	c.fillCollections("a", n)
-	c.send("MSET @text v @word v @number 1 <~% v>")
+	c.send("SET @text v ; SET @word v ; SET @number 1 <; SET ~% v>")
 	c.send("EXPIRE @set 1 ; EXPIRE @hash 1 ; EXPIRE @zset 1 ; EXPIRE @list 1 ; EXPIRE @stream 1 ; " +
 		"EXPIRE @names 1 ; EXPIRE @text 1 ; EXPIRE @word 1 ; EXPIRE @number 1 <; EXPIRE ~% 1>")
 	c.pass(5 * time.Second)
@@ -217,15 +226,16 @@ func (c *cluster) fillAndExpire(n int) {
 // index, which would hide what old versions cost a scan.
 func (c *cluster) update(times int) {
 	for i := range times {
-		request := fmt.Sprintf("MULTI ; INCR @number ; SET @word v%[1]d ; SET ~00000 v%[1]d ; "+
+		request := fmt.Sprintf("INCR @number ; SET @word v%[1]d ; SET ~00000 v%[1]d ; "+
 			"HSET @hash m00000 %[1]d m00001 %[1]d m00002 %[1]d m00149 %[1]d ; "+
 			"SADD @set a%[1]d ; SREM @set a%[2]d ; "+
 			"ZADD @zset 0.%03[1]d m00000 %[3]d m00149 %[3]d m00148 ; ZADD @names 0 a%[1]d ; ZREM @names a%[2]d", i+1, i, 1000-i)
 		if !c.leaderless {
-			request += " ; LPUSH @list <e% f% g% h%> ; LPOP @list 80 ; LSET @list 100 v# ; XCLAIM @stream g c 0 1-1 100-1"
+			request = "MULTI ; " + request +
+				" ; LPUSH @list <e% f% g% h%> ; LPOP @list 80 ; LSET @list 100 v# ; XCLAIM @stream g c 0 1-1 100-1 ; EXEC"
 		}
 		c.runs++
-		c.send(request + " ; EXEC")
+		c.send(request)
 		c.pass(10 * time.Millisecond)
 	}
 }

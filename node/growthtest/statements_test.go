@@ -317,6 +317,6 @@ var redisStatements = []statement{
 	{cost: constant, note: "For each key.", examples: []example{"WATCH @set @zset @list @text"}},
 	{
 		heading: "Databases", cost: perKey, traits: bulk, note: "Each key costs as much as `DEL`.",
-		examples: []example{"FLUSHDB", "MSET <~% v> => FLUSHALL"},
+		examples: []example{"FLUSHDB", "PING <; SET ~% v> => FLUSHALL"},
 	},
 }
