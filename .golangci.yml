@@ -71,6 +71,8 @@ linters:
       max: 10 # a consumer declares one interface for each object that it uses
     lll:
       line-length: 140 # the same limit as for prose
+    modernize:
+      disable: [embedlit] # naming an embedded struct in a literal shows where its fields belong
     nakedret:
       max-func-lines: 0 # forbids bare returns in all functions
     nolintlint:
@@ -127,6 +129,8 @@ linters:
       - path: _test\.go$|/[a-z]+test/
         linters: [errcheck] # tests may ignore errors during cleanup
         text: (Close|Shutdown)`? is not checked
+      - path: _test\.go$
+        linters: [errchkjson] # a fake server that cannot encode its reply fails the test at the client
       - path: ^internal/redis/
         linters: [goconst] # the table of commands is clearer with literal values
       - path: ^chaos/replay/

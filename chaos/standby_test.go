@@ -171,7 +171,7 @@ func TestStandbyPlannedSwitch(t *testing.T) {
 	flags := []string{"--redis-mode=standalone", "--zone=a", "--standby-key-file=" + keyFile}
 	east := newStandbySite(t, 3, append([]string{"--partitions=16"}, flags...)...)
 	west, withKey := newStandbySite(t, 4, flags...), " --key-file="+keyFile
-	key, err := age.GenerateX25519Identity()
+	key, err := age.GenerateX25519Identity() //nolint:staticcheck // age-keygen creates such keys by default
 	east.check(err)
 	east.check(os.WriteFile(keyFile, []byte(key.String()), 0o600))
 	clustertest.StartAll(east.nodes...)

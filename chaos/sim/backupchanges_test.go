@@ -274,7 +274,7 @@ func TestRestorePointsFetchMissedWrite(t *testing.T) {
 // replaceRecord changes a record in one store, and notifies no other replica.
 func (r *linearRun) replaceRecord(t *testing.T, m *machine, key kv.Key, replace func(kv.Record) kv.Record) {
 	t.Helper()
-	apply := func(old kv.Record, _ uint64) (storage.Change, error) { //nolint:unparam // the caller sets the signature
+	apply := func(old kv.Record, _ uint64) (storage.Change, error) {
 		return storage.Change{Record: replace(old)}, nil
 	}
 	if err := r.runRequest("replace", func(ctx context.Context) error {

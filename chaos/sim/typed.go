@@ -174,7 +174,7 @@ func (w *world) checkQueryResult(r *check.Operation, got coordinator.QueryResult
 // without its receipt, so the only copy of that may be on a node that is down.
 func (w *world) sumDuplicates(counter kv.Key) (sum uint64) {
 	receipts := make(map[kv.Key]kv.Record)
-	collect := func(key kv.Key, r kv.Record, _ uint64) error { //nolint:unparam // the scan requires this signature
+	collect := func(key kv.Key, r kv.Record, _ uint64) error {
 		if of, _, ok := key.Received(); ok && of == counter {
 			receipts[key] = receipts[key].Merge(r)
 		}

@@ -80,7 +80,7 @@ func (v *watcher) connect() {
 	}
 	name := fmt.Sprintf("watcher at %s, call %d", m.name, call)
 	batches := 0
-	receive := func(events []*watch.Event, c watch.Cursor) error { //nolint:unparam // as it is called
+	receive := func(events []*watch.Event, c watch.Cursor) error {
 		batches++
 		w.sched.Post(fmt.Sprintf("%s, events %06d", name, batches), func(uint64) {
 			if !finished && !p.endpoint.IsDead() {

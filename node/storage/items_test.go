@@ -171,7 +171,7 @@ func TestLiveIndex(t *testing.T) {
 	}
 	defer s.Close()
 	own, mint, random := slotOf(kv.Key{Bucket: "a", Name: "top"}), minter(), rand.New(rand.NewPCG(1, 2))
-	tombstone := func(old kv.Record, session uint64) (storage.Change, error) { //nolint:unparam // the signature must match Update.Apply
+	tombstone := func(old kv.Record, session uint64) (storage.Change, error) {
 		next, _ := old.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, old.Clock, session, mint, time.Time{})
 		return storage.Change{Record: next}, nil
 	}

@@ -433,7 +433,7 @@ func TestRepair(t *testing.T) {
 		wantError(t, "check", s.CheckLeaf(3, key.Leaf()), storage.ErrLeafMismatch)
 		at := kv.Slot{Partition: 3, Key: key}
 		repaired := mustRecord("mended")
-		replace := func(old kv.Record, _ uint64) (storage.Change, error) { //nolint:unparam // the signature must match Update.Apply
+		replace := func(old kv.Record, _ uint64) (storage.Change, error) {
 			if !old.Absent() {
 				t.Errorf("the damaged record was given to Apply as %+v", old)
 			}

@@ -141,7 +141,7 @@ func TestKeyOnUnencryptedRepository(t *testing.T) {
 	v := &repository.Repository{Backend: repository.Dir(t.TempDir())}
 	c := newFilledCluster()
 	c.create(t, v)
-	identity, err := age.GenerateX25519Identity()
+	identity, err := age.GenerateX25519Identity() //nolint:staticcheck // age-keygen creates such keys by default
 	if err == nil {
 		v.Key, err = repository.ParseKey([]byte(identity.String()))
 	}
@@ -156,7 +156,7 @@ func TestKeyOnUnencryptedRepository(t *testing.T) {
 // The age format cannot encrypt to classic and post-quantum keys together. A key file with both must still
 // decrypt backups made with either.
 func TestMixedKeys(t *testing.T) {
-	classic, err := age.GenerateX25519Identity()
+	classic, err := age.GenerateX25519Identity() //nolint:staticcheck // age-keygen creates such keys by default
 	if err != nil {
 		t.Fatal(err)
 	}

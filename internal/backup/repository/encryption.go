@@ -45,7 +45,7 @@ func ParseKey(file []byte) (*Key, error) {
 			return k, nil
 		}
 	}
-	recipients, err := age.ParseRecipients(bytes.NewReader(file))
+	recipients, err := age.ParseRecipients(bytes.NewReader(file)) //nolint:staticcheck // existing repositories have X25519 keys
 	if err != nil {
 		return nil, fmt.Errorf("not an age key: create one with age-keygen: %w", err)
 	}

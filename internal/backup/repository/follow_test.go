@@ -69,7 +69,7 @@ func (s *faultyStore) Put(ctx context.Context, name string, data []byte) error {
 func runFollowed(t *testing.T, every time.Duration, test func(*testing.T, *followed)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		identity, err := age.GenerateX25519Identity()
+		identity, err := age.GenerateX25519Identity() //nolint:staticcheck // age-keygen creates such keys by default
 		if err != nil {
 			t.Fatal(err)
 		}

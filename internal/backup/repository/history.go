@@ -327,7 +327,7 @@ func (v *Repository) VisitAccessTables(ctx context.Context, space backup.Space, 
 			visit(b.Access)
 		}
 	}
-	visitSegment := func(s *backup.Segment, _ *backup.Reader) error { //nolint:unparam // the caller sets the signature
+	visitSegment := func(s *backup.Segment, _ *backup.Reader) error {
 		if s.Catalog != nil && len(s.Catalog.Access) > 0 {
 			visit(s.Catalog.Access)
 		}

@@ -53,7 +53,7 @@ func TestRestoreSkipsPresentRecords(t *testing.T) {
 }
 
 func TestBackupAndRestore(t *testing.T) {
-	identity, err := age.GenerateX25519Identity()
+	identity, err := age.GenerateX25519Identity() //nolint:staticcheck // age-keygen creates such keys by default
 	if err != nil {
 		t.Fatal(err)
 	}

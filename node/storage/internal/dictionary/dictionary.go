@@ -38,7 +38,7 @@ func (d *Dictionary) Compress(buffer, value []byte) []byte {
 		buffer = make([]byte, size)
 	}
 	out := binary.AppendUvarint(buffer[:0], d.ID)
-	return append(out, d.codec.Encode(out[len(out):], value)...)
+	return append(out, d.codec.Encode(out[len(out):], value)...) //nolint:staticcheck // S2 is the stored format
 }
 
 // SavesEnough reports whether a compressed size justifies the cost of decompression.
