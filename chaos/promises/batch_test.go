@@ -22,9 +22,11 @@ type batchRequest struct {
 }
 
 type batchResult struct {
-	Status int                     `json:"status"`
-	Values []struct{ Data string } `json:"values"`
-	Error  json.RawMessage         `json:"error"`
+	Status int `json:"status"`
+	Values []struct {
+		Data string `json:"data"`
+	} `json:"values"`
+	Error json.RawMessage `json:"error"`
 }
 
 // joinValues returns the data of a read's values, sorted and separated by commas.

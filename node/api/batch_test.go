@@ -44,10 +44,12 @@ func TestBatch(t *testing.T) {
 	]}`)
 	var out struct {
 		Answers []struct {
-			Status  int                              `json:"status"`
-			Values  []struct{ Data json.RawMessage } `json:"values"`
-			Context string                           `json:"context"`
-			Error   *kv.Error                        `json:"error"`
+			Status int `json:"status"`
+			Values []struct {
+				Data json.RawMessage `json:"data"`
+			} `json:"values"`
+			Context string    `json:"context"`
+			Error   *kv.Error `json:"error"`
 		} `json:"answers"`
 	}
 	if err := json.Unmarshal([]byte(a.body), &out); err != nil || a.status != 200 {
@@ -147,7 +149,9 @@ func TestBatchReadsAreBounded(t *testing.T) {
 			Answers []struct {
 				batchEntry
 
-				Values []struct{ Data string } `json:"values"`
+				Values []struct {
+					Data string `json:"data"`
+				} `json:"values"`
 			} `json:"answers"`
 		}
 		if err := json.Unmarshal([]byte(a.body), &out); err != nil || len(out.Answers) != 41 || len(a.body) > budget+size {

@@ -147,7 +147,7 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	change, err := s.parseProperties(x, name, body)
+	change, err := s.parseProperties(name, body)
 	if err != nil {
 		return err
 	}
@@ -169,7 +169,7 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 }
 
 // parseProperties parses and validates the body of PUT /buckets/{bucket}. An empty body selects all defaults.
-func (s *Service) parseProperties(x *httpd.Exchange, name string, body []byte) (c bucket.Change, err error) {
+func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, err error) {
 	var in schema.Bucket
 	if err := parse.JSON(body, &in); len(bytes.TrimSpace(body)) > 0 && err != nil {
 		return c, httpd.BadRequest(fmt.Sprintf("invalid bucket properties: %v: send a JSON object with any of policy, n, r, w, ttl, max_value, "+

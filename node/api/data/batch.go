@@ -293,7 +293,7 @@ func (r *batchBudget) respondResults(results []batchResult) error {
 }
 
 func (w *jsonWriter) writeResult(r *batchResult) {
-	if w.writeFields("{", r); len(r.values) > 0 {
+	if w.openObject(r); len(r.values) > 0 {
 		w.writeValues(r.values, true)
 	}
 	w.writeRaw("}")

@@ -49,9 +49,9 @@ func (s *Service) listEntries(x *httpd.Exchange, l coordinator.List) error {
 		page.Keys[i], budget.held = entries[i].Key, budget.held+entries[i].size
 	}
 	return budget.respondJSON(len(entries), func(w *jsonWriter) {
-		w.writeFields("{", page)
+		w.openObject(page)
 		w.writeArray(`,"entries":`, len(entries), func(i int) {
-			w.writeFields("{", &entries[i])
+			w.openObject(&entries[i])
 			w.writeValues(entries[i].values, l.Detail == coordinator.DetailValues)
 			w.writeRaw("}")
 		})

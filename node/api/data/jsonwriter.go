@@ -67,14 +67,14 @@ func (w *jsonWriter) writeRaw(text string) {
 	}
 }
 
-// writeFields writes a struct without its braces.
-func (w *jsonWriter) writeFields(before string, v any) {
-	if w.writeRaw(before); w.err != nil {
+// openObject writes a struct without its closing brace, so that the caller can add fields.
+func (w *jsonWriter) openObject(v any) {
+	if w.err != nil {
 		return
 	}
 	w.fields.Reset()
 	if w.err = w.encoder.Encode(v); w.err == nil {
-		_, w.err = w.to.Write(w.fields.Bytes()[1 : w.fields.Len()-len("}\n")])
+		_, w.err = w.to.Write(w.fields.Bytes()[:w.fields.Len()-len("}\n")])
 	}
 }
 
@@ -99,7 +99,7 @@ func (w *jsonWriter) writeArray(before string, length int, writeElement func(i i
 // writeValues adds the field "values" to an open object.
 func (w *jsonWriter) writeValues(values []coordinator.Value, withData bool) {
 	w.writeArray(`,"values":`, len(values), func(i int) {
-		if w.writeFields("{", describeValue(values[i].Value)); withData {
+		if w.openObject(describeValue(values[i].Value)); withData {
 			w.writeText(`,"data":`, values[i].Data)
 		}
 		w.writeRaw("}")
