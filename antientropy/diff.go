@@ -292,7 +292,7 @@ func rangesOf(list []keyDiff) []keyRange {
 func probeListings(list []keyDiff) []Listing {
 	var out []Listing
 	for i, d := range list {
-		if i == 0 || list[i-1].at != d.at {
+		if i == 0 || list[i-1].at != d.at { //nolint:gosec // i is positive here
 			out = append(out, Listing{Part: d.at.part})
 		}
 		l := &out[len(out)-1]

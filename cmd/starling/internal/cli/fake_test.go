@@ -352,7 +352,7 @@ type fakeNode struct {
 func startFakeNode(_ context.Context, cfg node.Config, _ *zap.Logger) (base.RunningNode, error) {
 	n := &fakeNode{&http.Server{Addr: cfg.Admin, Handler: http.NotFoundHandler()}, make(chan error, 1)}
 	n.server.Handler = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		_ = json.NewEncoder(w).Encode(cfg) //nolint:errchkjson,musttag // the test that decodes it would fail
+		_ = json.NewEncoder(w).Encode(cfg) //nolint:musttag // the test that decodes it would fail
 	})
 	go func() { n.ended <- n.server.ListenAndServe() }()
 	return n, nil
