@@ -252,7 +252,8 @@ func TestProcedureUnderLeaseIsNotRepeatedAtHome(t *testing.T) {
 			req := newLeaseRun(w)
 			req.Retry.MayHaveRun = tt.isRetry
 			receipt := cart.Of(kv.ItemReceipt, "program").Receipt(req.Procedure.ID)
-			ran := Put{Options: Options{N: 3, W: All}, Key: cart, Ops: []Op{set(field("0"), "v"), set(Item{Kind: receipt.Kind, Name: receipt.Item}, "")}}
+			ops := []Op{set(field("0"), "v"), set(Item{Kind: receipt.Kind, Name: receipt.Item}, "")}
+			ran := Put{Options: Options{N: 3, W: All}, Key: cart, Ops: ops}
 			pl, err := quorum.NewPlan(owners[0].View(), cart, 3)
 			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 			defer cancel()
