@@ -12,8 +12,6 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-var cart = kv.Key{Bucket: "cart", Name: "ann"}
-
 // goldenCase is a message whose encoding is pinned, with its decoder.
 type goldenCase struct {
 	want   encodable
