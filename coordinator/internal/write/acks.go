@@ -15,7 +15,7 @@ import (
 // awaitQuorum is step 5 of [Writer.Coordinate]. It returns nil once w replicas have stored the write. The local commit counts as one of
 // them. The remaining sends continue until the request's deadline, and each that fails leaves a hint.
 func (lw *leaderlessWrite) awaitQuorum(ctx context.Context) error {
-	if err := lw.sleepUntilAcks(); err != nil {
+	if err := lw.sleepUntilAcksOrFault(); err != nil {
 		return err
 	}
 	err := lw.CollectAcks(ctx)
@@ -25,16 +25,16 @@ func (lw *leaderlessWrite) awaitQuorum(ctx context.Context) error {
 	return err
 }
 
-// sleepUntilAcks sleeps until w acknowledgments are in the inbox, so that a normal write wakes its goroutine only once. The sleep also
-// ends if a replica has failed or lw.queueLimit has passed, as soon as the write has its version.
+// sleepUntilAcksOrFault sleeps until [inbox.addResult] has received w acknowledgments, so that a normal write wakes its goroutine only
+// once. The sleep also ends if a replica has failed or lw.queueLimit has passed, as soon as the write has its version.
 //
 // An error means that the write has no version. Either the store has refused it, or the store has not begun it within that limit.
-func (lw *leaderlessWrite) sleepUntilAcks() error {
+func (lw *leaderlessWrite) sleepUntilAcksOrFault() error {
 	timer := lw.wr.pool.AcquireTimer(lw.queueLimit)
 	defer lw.wr.pool.ReleaseTimer(timer)
 	for {
 		select {
-		case <-lw.inbox.wake:
+		case <-lw.inbox.wake: // signaled by the w-th acknowledgment, or by a failure
 		case <-timer.C:
 			lw.Waited = lw.queueLimit
 			if lw.tryCancel() {
@@ -84,7 +84,7 @@ func (rep *Replication) CollectAcks(ctx context.Context) error {
 // awaitBroadcast counts the results of the current sends and of the local commit, and waits for more until w is reached. If w cannot be
 // reached any more, it still waits briefly for the other replicas, so that the error says which of them have the write.
 func (rep *Replication) awaitBroadcast(ctx context.Context) error {
-	if reached, err := rep.countAll(); reached || err != nil { // fast path: by now, w replicas have nearly always replied
+	if reached, err := rep.countUntilQuorum(); reached || err != nil { // fast path: by now, w replicas have nearly always replied
 		return err
 	}
 	// ctxDone stays nil until the timer below first fires. Fast writes thus never call ctx.Done, which
@@ -107,7 +107,7 @@ func (rep *Replication) awaitBroadcast(ctx context.Context) error {
 		case <-ctxDone:
 			expired = true
 		}
-		if reached, err := rep.countAll(); reached || err != nil {
+		if reached, err := rep.countUntilQuorum(); reached || err != nil {
 			return err
 		}
 		if err := rep.handleSilence(ctx, overdue, expired); err != nil {
@@ -116,8 +116,8 @@ func (rep *Replication) awaitBroadcast(ctx context.Context) error {
 	}
 }
 
-// countAll counts the results that have arrived, until w is reached.
-func (rep *Replication) countAll() (enough bool, err error) {
+// countUntilQuorum counts the results that have arrived, until w is reached.
+func (rep *Replication) countUntilQuorum() (enough bool, err error) {
 	for rep.tally.Progress() != quorum.Reached {
 		r, ok := rep.inbox.nextResult()
 		if !ok {

@@ -60,9 +60,10 @@ func (a *assigner) addVersion(base kv.Record, now time.Time) (next kv.Record, do
 	s.Expires = a.followMissedExpiry(live, &s)
 	a.Token.Seen = live.ExtendOverTwins(a.Token.Seen) // only for counters: also cover the duplicates of retried increments
 
-	// Remove the versions that the write replaces. All others stay, as siblings of the new one.
-	rest, seen := a.dropReplaced(live, a.chooseReplaced(), s.Stamp)
-	// Put removes the versions that seen covers, and gives s its dot: this replica's actor, and that actor's next counter.
+	// Choose the versions that the write replaces. For a plain put, rest equals live, and seen is the client's context.
+	rest, seen := a.prepareReplacement(live, a.chooseReplaced(), s.Stamp)
+	// Put removes the versions that seen covers, and keeps all others as siblings. It gives s its dot: this replica's actor, and that
+	// actor's next counter.
 	next, dot = rest.Put(s, seen, a.incarnation, a.mint, a.forgetBefore(now))
 
 	next = a.addMarkers(live, next, &s, dot)
@@ -103,9 +104,9 @@ func (a *assigner) chooseReplaced() replacement {
 	return replacement{seen: seen, upTo: upTo, all: upTo.IsZero()}
 }
 
-// dropReplaced prepares the record live for [kv.Record.Put], which can remove only what a version vector covers. It returns live without
-// the other replaced versions, and that vector. It also decides whether the key's expiry stays. stamp is the write's timestamp.
-func (a *assigner) dropReplaced(live kv.Record, replaced replacement, stamp kv.HLC) (kv.Record, vclock.Clock) {
+// prepareReplacement prepares the record live for [kv.Record.Put], which can remove only what a version vector covers. It returns live
+// without the other replaced versions, and that vector. It also decides whether the key's expiry stays. stamp is the write's timestamp.
+func (a *assigner) prepareReplacement(live kv.Record, replaced replacement, stamp kv.HLC) (kv.Record, vclock.Clock) {
 	keepExpiry := live.Told() != 0 && live.HasUnrecordedExpiry(stamp)
 	keepExpiry = keepExpiry || a.missesExpiry(live)
 	rest, seen := a.dropOverwritten(a.dropConfirmed(live, keepExpiry), replaced, keepExpiry)
@@ -130,7 +131,7 @@ func (a *assigner) missesExpiry(r kv.Record) bool {
 	return a.namesValues() && !a.Overwrite && !a.Tombstone && len(a.Token.Seen) > 0 && slices.ContainsFunc(r.Live, isUnseen)
 }
 
-// dropOverwritten is [assigner.dropReplaced] once it is decided whether the expiry of the whole key stays.
+// dropOverwritten is [assigner.prepareReplacement] once it is decided whether the expiry of the whole key stays.
 func (a *assigner) dropOverwritten(base kv.Record, replaced replacement, keepExpiry bool) (kv.Record, vclock.Clock) {
 	seen, upTo := replaced.seen, replaced.upTo
 	if replaced.all {
@@ -141,14 +142,14 @@ func (a *assigner) dropOverwritten(base kv.Record, replaced replacement, keepExp
 		return (overwritten(v) || seen.Covers(v.Dot)) && (!keepExpiry || v.Value.Kind != kv.KindEnd)
 	}
 	switch splits := !a.isConfirmed && base.SplitsCounter(seen, upTo); {
-	case (!splits && !keepExpiry) || !base.Clock.Dominates(seen):
+	case (!splits && !keepExpiry) || !base.Clock.Dominates(seen): // the usual case: Put removes what seen covers
 		if !upTo.IsZero() {
 			base = base.Replace(overwritten)
 		}
 		return base, seen
-	case !splits:
+	case !splits: // the vector would cover the expiry too
 		return base.Replace(gone), nil
-	case a.winsOverIncrements():
+	case a.winsOverIncrements(): // the vector covers only a part of a counter
 		return base.Replace(func(v kv.Version) bool { return gone(v) || v.Value.Kind == kv.KindTotal }), nil
 	}
 	return base.ReplaceExceptCounter(gone), nil

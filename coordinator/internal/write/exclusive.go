@@ -234,7 +234,7 @@ func (rep *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Re
 		if err := next.enqueue(pl, next.assignAndSend); err != nil {
 			return err
 		}
-		return next.sleepUntilAcks()
+		return next.sleepUntilAcksOrFault()
 	})
 	if err != nil || len(next.Changes) == 0 {
 		return err

@@ -25,7 +25,7 @@ func (hw *HomeWrite) Enqueue(pl quorum.Plan, size int) error {
 	return hw.addToQueue(pl, size, !hw.Step.IsFirstAttempt || hw.Step.MayHaveRun, hw.assignAndSend)
 }
 
-// AwaitVersion is [leaderlessWrite.sleepUntilAcks] for a home: a nil result promises only that the write has its version. It also
+// AwaitVersion is [leaderlessWrite.sleepUntilAcksOrFault] for a home: a nil result promises only that the write has its version. It also
 // cancels the write if closing, which may be nil, is closed during the first delay.
 func (hw *HomeWrite) AwaitVersion(closing <-chan struct{}) error {
 	delay := fanout.HomeDelay(hw.Context)

@@ -18,12 +18,12 @@ type sendResult struct {
 
 // inbox collects the results of sending one write to its replicas. To save goroutine wakeups, it does not
 // wake the waiting request for each result. It does so only after a failure, or once the number of successes
-// reaches the field enough.
+// reaches the field acksNeeded.
 type inbox struct {
-	wake      chan struct{} // wakes the request that waits for the results
-	enough    int           // the waiting request is woken after this many successes, and then checks whether they satisfy w
-	stopwatch *stopwatch
-	notify    func() // if not nil, is called whenever the waiting request is woken
+	wake       chan struct{} // wakes the request that waits for the results
+	acksNeeded int           // the waiting request is woken after this many successes, and then checks whether they satisfy w
+	stopwatch  *stopwatch
+	notify     func() // if not nil, is called whenever the waiting request is woken
 
 	mu        sync.Mutex
 	results   []sendResult  // results not yet taken by the reader, in order of arrival
@@ -32,9 +32,9 @@ type inbox struct {
 	buffer    [3]sendResult // initial storage for results, which is enough for n=3
 }
 
-// init prepares b for use. The waiting request is woken once enough replicas have acknowledged the write.
-func (b *inbox) init(enough int) {
-	b.wake, b.enough = make(chan struct{}, 1), enough
+// init prepares b for use. The waiting request is woken once acksNeeded replicas have acknowledged the write.
+func (b *inbox) init(acksNeeded int) {
+	b.wake, b.acksNeeded = make(chan struct{}, 1), acksNeeded
 	b.results = b.buffer[:0]
 }
 
@@ -43,9 +43,10 @@ func (b *inbox) init(enough int) {
 func (b *inbox) expectOne() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.enough = 1
+	b.acksNeeded = 1
 }
 
+// addResult stores the result of a send or of the local commit. It wakes the write once w of them have succeeded, or one has failed.
 func (b *inbox) addResult(r sendResult) {
 	b.stopwatch.noteResult(r)
 	b.mu.Lock()
@@ -54,7 +55,7 @@ func (b *inbox) addResult(r sendResult) {
 		b.successes++
 	}
 	b.failed = b.failed || r.err != nil
-	matters := b.failed || int(b.successes) >= b.enough
+	matters := b.failed || int(b.successes) >= b.acksNeeded
 	b.mu.Unlock()
 	if !matters {
 		return

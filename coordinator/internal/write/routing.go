@@ -29,7 +29,7 @@ func (wr *Writer) Route(ctx context.Context, p message.Put) (message.PutResult, 
 		if err != nil {
 			return message.PutResult{}, r.finishError(err)
 		}
-		done, err := r.findCoordinator(ctx, pl)
+		done, err := r.coordinateOrForward(ctx, pl)
 		if err == nil {
 			if r.unrecorded != nil { // a repeat does not know what its first attempt has found
 				done = *r.unrecorded
@@ -43,8 +43,8 @@ func (wr *Writer) Route(ctx context.Context, p message.Put) (message.PutResult, 
 	}
 }
 
-// findCoordinator coordinates the write here if this node is a replica. If it is not, or refuses the write, the write is forwarded.
-func (r *router) findCoordinator(ctx context.Context, pl quorum.Plan) (done message.PutResult, err error) {
+// coordinateOrForward coordinates the write here if this node is a replica. If it is not, or refuses the write, the write is forwarded.
+func (r *router) coordinateOrForward(ctx context.Context, pl quorum.Plan) (done message.PutResult, err error) {
 	pool := r.wr.pool
 	for pause := firstPause; ; pause *= 2 { // the loop repeats only if all replicas are overloaded
 		var ownRefusal error
