@@ -18,7 +18,7 @@ func (lw *leaderlessWrite) awaitQuorum(ctx context.Context) error {
 	if err := lw.sleepUntilAcksOrFault(); err != nil {
 		return err
 	}
-	err := lw.CollectAcks(ctx)
+	err := lw.CollectAcks(ctx) // checks the acknowledgments against w, and waits only if some are missing
 	if len(lw.Request.Ops) > 0 {
 		return lw.finishMutation(ctx, err)
 	}

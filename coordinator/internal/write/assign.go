@@ -17,8 +17,8 @@ import (
 type assigner struct {
 	*Request
 
-	// incarnation changes whenever the store restarts. The write then gets a new actor from mint, so a dot that was sent but never
-	// committed is not used again.
+	// incarnation is the store's Session, which is unrelated to a client's session. It changes whenever the store restarts. The write
+	// then gets a new actor from mint, so a dot that was sent but never committed is not used again.
 	incarnation uint64
 	mint        func() vclock.Actor
 }
