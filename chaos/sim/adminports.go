@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -26,6 +27,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/diagnostics/slowlog"
+	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/httpd"
@@ -307,5 +309,8 @@ func (r nodeReports) asRepairs() admin.Repairs {
 
 // Repairs implements [admin.Repairs].
 func (r repairReports) Repairs() schema.RepairState {
-	return schema.RepairState{Node: r.node.name, DefaultN: r.node.p.defaultN, SmallerN: r.node.p.ListSmallerN()}
+	return schema.RepairState{
+		Node: r.node.name, DefaultN: r.node.p.defaultN, SmallerN: r.node.p.ListSmallerN(),
+		Settings: schema.Settings{Shared: setting.Values{"default-n": strconv.Itoa(r.node.p.defaultN)}},
+	}
 }

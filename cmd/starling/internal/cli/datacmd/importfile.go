@@ -23,7 +23,7 @@ type rowImportFlags struct {
 	AllowDuplicates bool         `help:"If several rows have the same key, keep the last instead of failing."`
 
 	Encoding       string   `placeholder:"NAME" help:"utf-8 or windows-1252. Default: UTF-8, or UTF-16 with a byte order mark."`
-	Quoting        string   `placeholder:"STYLE" help:"CSV quoting: csv, backslash, or none if quotes are text. Default: csv, unless in doubt."`
+	Quoting        string   `placeholder:"STYLE" help:"CSV quoting: csv, backslash, or none if quotes are text. Default: csv, unless unsure."`
 	Columns        []string `placeholder:"NAME" help:"Column names for CSV without a header. With --header-line, they replace that line."`
 	RowNames       bool     `help:"The CSV header omits the first column, as with write.table in R."`
 	AllowShortRows bool     `help:"Fill any short CSV row with empty cells, even if it looks like a footer or is cut off."`
