@@ -438,46 +438,18 @@ func removeEqual(all [][]byte, from End, element []byte, limit int) [][]byte {
 	return all
 }
 
-// Trim keeps only the elements in the half-open index range [first, end).
-func (c *List) Trim(first, end int) error {
-	if first >= end {
-		return c.truncateAt(Back, frontPart, 0, 0)
-	}
-	at, offset, err := c.locateIndex(end - 1)
-	if err == nil {
-		err = c.truncateAt(Back, at, offset+1, end)
-	}
-	if err != nil || first == 0 {
-		return err
-	}
-	if at, offset, err = c.locateIndex(first); err != nil {
-		return err
-	}
-	all, err := c.readPart(at, Back)
-	if err != nil {
-		return err
-	}
-	return c.truncateAt(Front, at, len(all)-offset, end-first)
-}
-
-// truncateAt shortens the list from the given end, so that the given part becomes the outermost one. The
-// chunks in between are dropped without being read. The argument keep is the number of elements that remain
-// in that part, and length is the number that remain in the list.
-func (c *List) truncateAt(end End, at uint64, keep, length int) error {
-	for from := outermostPart(end); from != at; {
-		here := from
-		from, _ = c.nextPart(from, !end)
+// Clear removes all elements. The chunks are dropped without being read.
+func (c *List) Clear() error {
+	for at := outermostPart(Back); at != frontPart; {
+		here := at
+		at, _ = c.nextPart(at, Front)
 		c.setPart(here, nil)
 	}
-	all, err := c.readPart(at, end)
+	all, err := c.readPart(frontPart, Back)
 	if err != nil {
 		return err
 	}
-	rest := all[:keep]
-	if end == Front {
-		rest = all[len(all)-keep:]
-	}
-	c.shortenPart(at, end, len(all)-keep, rest)
-	c.length = length
+	c.shortenPart(frontPart, Back, len(all), all[:0])
+	c.length = 0
 	return nil
 }

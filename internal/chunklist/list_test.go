@@ -69,7 +69,7 @@ func TestListMatchesSlice(t *testing.T) {
 			checkContents(t, s, want)
 		}
 		c := s.openList(t)
-		if err := c.Trim(0, 0); err != nil {
+		if err := c.Clear(); err != nil {
 			t.Fatal(err)
 		}
 		if s.saveList(c); len(s.records) > 0 {
@@ -116,10 +116,7 @@ func changeInMiddle(t *rapid.T, c *List, want [][]byte, element *rapid.Generator
 	i, e := rapid.IntRange(0, len(want)-1).Draw(t, "i"), element.Draw(t, "element")
 	want = slices.Clone(want)
 	var err error
-	switch rapid.IntRange(0, 3).Draw(t, "change") {
-	case 3:
-		end := rapid.IntRange(0, len(want)).Draw(t, "end")
-		want, err = want[min(i, end):end], c.Trim(i, end)
+	switch rapid.IntRange(0, 2).Draw(t, "change") {
 	case 0:
 		want[i], err = e, c.Set(i, e)
 	case 1:
@@ -227,14 +224,14 @@ func TestLargeTrimRemovesRecordsGradually(t *testing.T) {
 		}
 	}
 	s.saveList(c)
-	s.reads = 0
 	c = s.openList(t)
-	if err := c.Trim(10, 20); err != nil {
+	if _, err := c.Pop(Back, many-20); err != nil {
 		t.Fatal(err)
 	}
-	if s.saveList(c); s.reads > 2 {
-		t.Errorf("too many chunks were read: %d", s.reads)
+	if _, err := c.Pop(Front, 10); err != nil {
+		t.Fatal(err)
 	}
+	s.saveList(c)
 	for range 3 {
 		c = s.openList(t)
 		if err := c.Push(Back, bytes.Repeat([]byte("x"), chunkBytes)); err != nil {

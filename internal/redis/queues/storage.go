@@ -100,7 +100,7 @@ func ClearKey(c *command.Call, key kv.Key) error {
 	kinds := append(kv.CollectionKinds(), 0)
 	if err == nil && list.hasHead && list.Chunks() <= chunklist.MaxRemovedChunks {
 		list.Note = nil
-		if err = list.Trim(0, 0); err == nil {
+		if err = list.Clear(); err == nil {
 			err = list.saveChunks()
 		}
 		kinds = slices.DeleteFunc(kinds, func(kind kv.ItemKind) bool { return kind == kv.ItemList })
