@@ -376,25 +376,10 @@ func (r *attemptLog) toError(req request, err error) error {
 	}
 }
 
-const upperHex = "0123456789ABCDEF"
-
 // Escape percent-encodes a key name for use in a URL path. It encodes all bytes except '/' and the unreserved
 // characters of RFC 3986. If a segment is empty, "." or "..", a proxy might normalize it away, so Escape then
 // encodes dots and slashes too.
-func Escape(name string) string {
-	safe := !slices.ContainsFunc(strings.Split(name, "/"), func(s string) bool {
-		return s == "" || s == "." || s == ".."
-	})
-	var b strings.Builder
-	for _, c := range []byte(name) {
-		if isUnreserved(c) || safe && (c == '.' || c == '/') {
-			b.WriteByte(c)
-			continue
-		}
-		b.Write([]byte{'%', upperHex[c>>4], upperHex[c&0xf]})
-	}
-	return b.String()
-}
+func Escape(name string) string { return kv.EscapeName(name) }
 
 func isUnreserved(c byte) bool {
 	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '-' || c == '_' || c == '~'

@@ -22,7 +22,7 @@ func FetchFromMembers[T any](ctx context.Context, s *Client, members []Member, p
 	responses, errs := make([]T, len(members)), make([]error, len(members))
 	for i, o := range members {
 		requests.Go(func() {
-			errs[i] = sendWithinRate(ctx, func() error { return s.GetJSON(ctx, o.URL+path, &responses[i]) })
+			errs[i] = SendWithinRate(ctx, func() error { return s.GetJSON(ctx, o.URL+path, &responses[i]) })
 		})
 	}
 	requests.Wait()

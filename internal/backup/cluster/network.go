@@ -70,8 +70,8 @@ func (s *router) PutJSON(ctx context.Context, target string, content []byte, int
 	return nil
 }
 
-// sendWithinRate repeats a request while the token's rate limit refuses it, so that a long job slows down instead of failing.
-func sendWithinRate(ctx context.Context, send func() error) error {
+// SendWithinRate repeats a request while the token's rate limit refuses it, so that a long job slows down instead of failing.
+func SendWithinRate(ctx context.Context, send func() error) error {
 	for {
 		err := send()
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeOverRate || deadline.Sleep(ctx, time.Second) != nil {

@@ -105,7 +105,7 @@ func (s *router) checkIdentity(ctx context.Context, o Member) error {
 }
 
 func (s *router) fetchCheckedState(ctx context.Context, o Member) (state schema.Cluster, err error) {
-	err = sendWithinRate(ctx, func() error { return s.GetJSON(ctx, o.URL+"/cluster", &state) })
+	err = SendWithinRate(ctx, func() error { return s.GetJSON(ctx, o.URL+"/cluster", &state) })
 	if err == nil && state.ID != s.ID() {
 		err = errReplaced
 	}

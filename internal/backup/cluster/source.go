@@ -317,7 +317,7 @@ func (s *Client) Deletes() map[string]uint64 {
 // can handle, and uses the replicas of partition 0.
 func (s *Client) CallAnyOwner(ctx context.Context, fn func(ctx context.Context, o Member) error) error {
 	call := func(ctx context.Context, o Member, _ []backup.Want) error {
-		return sendWithinRate(ctx, func() error { return fn(ctx, o) })
+		return SendWithinRate(ctx, func() error { return fn(ctx, o) })
 	}
 	return callOwnersWithRetry(ctx, s.router, []backup.Want{{}}, partitionOf, 1, call)
 }

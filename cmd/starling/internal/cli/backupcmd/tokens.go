@@ -77,5 +77,5 @@ func (s *Cluster) restoreTokens(ctx context.Context, env *base.Env, saved access
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, cluster.RequestTimeout, base.TimeoutError(cluster.RequestTimeout))
 	defer cancel()
-	return names, base.SendWithinRate(ctx, func() error { return s.PutJSON(ctx, member.URL+cluster.AccessPath, body, &struct{}{}) })
+	return names, cluster.SendWithinRate(ctx, func() error { return s.PutJSON(ctx, member.URL+cluster.AccessPath, body, &struct{}{}) })
 }

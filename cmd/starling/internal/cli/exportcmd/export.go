@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	backupcluster "github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/exportfile"
 	"github.com/starling-kv/starling/kv"
@@ -141,7 +142,7 @@ func (c *cluster) call(ctx context.Context, method, path string, body []byte, in
 // retry calls send with the API's base URL on one node after another, until it succeeds or the attempts are used up.
 func (c *cluster) retry(ctx context.Context, send func(url string) error) error {
 	for attempt := 1; ; attempt++ {
-		err := base.SendWithinRate(ctx, func() error { return send(c.urls[c.current] + "/v1") })
+		err := backupcluster.SendWithinRate(ctx, func() error { return send(c.urls[c.current] + "/v1") })
 		if attempt >= c.attempts || base.ExitCode(err) != base.ExitNoResponse && !slices.Contains(retriedCodes, codeOf(err)) {
 			return err
 		}
