@@ -19,13 +19,11 @@ type Selection struct {
 
 // Progress reports the progress of a manual repair.
 type Progress struct {
-	Peer kv.NodeID // the peer of the latest exchange
 	// Done and Total count the finished and the planned comparisons, each of one partition with one peer.
 	// Total grows when partitions are compared a second time.
 	Done, Total int
 	Differ      uint64 // number of keys whose records differed between replicas
 	Repaired    uint64 // number of differing keys that are now equal
-	Streamed    uint64 // number of records fetched in bulk, as whole Merkle leaves
 }
 
 // ErrNothingSelected is returned by [Exchanger.Repair] if this node shares none of the selected partitions
@@ -138,7 +136,6 @@ func (r *manualRepair) runRound(ctx context.Context, list []peerShares, w Window
 		r.status.Total += len(n.shares)
 	}
 	for _, n := range list {
-		r.status.Peer = n.id
 		for shares := range slices.Chunk(n.shares, compareBatch) {
 			r.exchangeWith(ctx, n.id, shares, w)
 		}
@@ -171,7 +168,6 @@ func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares 
 	r.status.Done += len(shares) - unfinished
 	r.status.Differ += e.stats.differ + e.stats.bulkRepaired
 	r.status.Repaired += e.stats.repaired + e.stats.bulkRepaired
-	r.status.Streamed += e.stats.records
 	r.progress(r.status)
 }
 

@@ -24,9 +24,6 @@ type Report struct {
 	Outcomes   map[check.Outcome]int
 	Violations []check.Violation
 	Coverage   Coverage
-	// FalseSiblings counts the overwritten values that reappeared briefly, because a retry had stored a
-	// second copy of them. They are not violations.
-	FalseSiblings int
 	// Reaped counts the records that garbage collection removed, or whose vector clocks it compacted, before
 	// the faults ended.
 	Reaped uint64
@@ -43,7 +40,7 @@ type Report struct {
 func (w *world) buildReport() Report {
 	r := Report{
 		Plan: w.plan, Trace: w.sched.TraceHash(), Events: w.sched.Released, Virtual: w.sched.Now(),
-		Outcomes: make(map[check.Outcome]int), Violations: w.violations, FalseSiblings: w.falseSiblings,
+		Outcomes: make(map[check.Outcome]int), Violations: w.violations,
 		Reaped: w.reapedBeforeHeal, Converged: w.convergeTime, Changed: w.changeTime, Restored: w.restored,
 		Layouts: int(w.view.Newest().Version()) - 1, Narrow: w.narrow, Coverage: w.coverage,
 	}

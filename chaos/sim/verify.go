@@ -142,7 +142,7 @@ func (w *world) checkFinalState() {
 	w.filterFalseSiblings()
 }
 
-// filterFalseSiblings removes and counts the violations in which an overwritten value reappeared only because
+// filterFalseSiblings removes the violations in which an overwritten value reappeared only because
 // its write had been retried.
 //
 // A write that was tried at two nodes is stored as two versions. A later write replaces both, but a replica
@@ -151,11 +151,7 @@ func (w *world) checkFinalState() {
 // lost data: see [check.History.CheckFinal].
 func (w *world) filterFalseSiblings() {
 	w.violations = slices.DeleteFunc(w.violations, func(v check.Violation) bool {
-		isFalseSibling := v.Reappeared != nil && len(w.dotsByOp[v.Reappeared.ID]) > 1
-		if isFalseSibling {
-			w.falseSiblings++
-		}
-		return isFalseSibling
+		return v.Reappeared != nil && len(w.dotsByOp[v.Reappeared.ID]) > 1
 	})
 }
 
@@ -515,7 +511,6 @@ type dotLog struct {
 	byDot    map[keyDot]seenValue
 	dotsByOp map[int]map[vclock.Dot]bool // by operation ID, the version IDs (dots) that the attempts of a write got
 
-	falseSiblings   int
 	valuesCorrupted bool // bit rot has corrupted an externally stored value
 }
 

@@ -15,7 +15,6 @@ type Stats struct {
 	Refused        map[Reason]uint64 // refused announcements and state exchanges, by reason
 	Contacts       uint64            // state exchanges that this node started in addition to memberlist's periodic ones
 	ContactsFailed uint64            // number of the state exchanges counted in Contacts that failed
-	StreamsRefused uint64            // incoming connections closed because of the connection limit
 }
 
 type counters struct {
@@ -29,7 +28,6 @@ func (g *Gossip) Stats() Stats {
 		Refused:        make(map[Reason]uint64, numReasons),
 		Contacts:       g.stats.contacts.Load(),
 		ContactsFailed: g.stats.contactsFailed.Load(),
-		StreamsRefused: g.transport.pool.Evictions(),
 	}
 	for r := range numReasons {
 		s.Refused[r] = g.stats.refused[r].Load()

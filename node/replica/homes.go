@@ -34,10 +34,6 @@ type HomeBuckets interface {
 // stored that write, so the node must start a new term and reread the data.
 func (r *Replica) HomeEpoch(partition uint16) uint64 { return r.homeEpochs.get(partition).known }
 
-// HomeEpochs returns, for each partition, the term number (epoch) of the latest known leader of its
-// linearizable keys. A node that has lost its disk recovers the numbers from this result.
-func (r *Replica) HomeEpochs() map[uint16]uint64 { return r.homeEpochs.snapshot() }
-
 // RaiseHomeEpoch makes this node reject former leaders of a partition's linearizable keys: those with a term
 // number (epoch) below the given one. The number is stored durably, and never decreases.
 func (r *Replica) RaiseHomeEpoch(ctx context.Context, partition uint16, to uint64) error {
