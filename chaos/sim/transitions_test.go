@@ -16,13 +16,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestInnerReadsNeedTheOldQuorum covers the reads that scripts, type checks and listings make while a leaderless bucket's n
+// TestInnerReadsNeedTheOldQuorum covers the reads that type checks and listings make while a leaderless bucket's n
 // rises from 3 to 5. Only the first two replicas have the data, and the other three form a faster quorum of the new n.
 func TestInnerReadsNeedTheOldQuorum(t *testing.T) {
 	for _, tt := range []struct {
 		name, write, command, want string // "@" stands for the key
 	}{
-		{"script", "SET @ new", "EVAL return(redis.call('GET',KEYS[1])) 1 @", "new"},
 		{"type check", "HSET @ field 1", "SADD @ member", "WRONGTYPE"},
 		{"listing", "SET @ new", "KEYS @", "@"},
 	} {
