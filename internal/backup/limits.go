@@ -1,6 +1,10 @@
 package backup
 
-import "fmt"
+import (
+	"fmt"
+
+	"github.com/starling-kv/starling/internal/base/jsontext"
+)
 
 // The files of a backup are compressed, so a small damaged or forged file can expand to any size.
 // These limits bound the memory that decoding takes. No file that a backup writes reaches them.
@@ -35,21 +39,7 @@ const (
 // checkElements refuses a JSON text with more than limit array elements and object members. An element of two
 // bytes can take hundreds of bytes once it is decoded, so the text's length alone is a poor bound on memory.
 func checkElements(text []byte, limit int) error {
-	if len(text) <= limit {
-		return nil
-	}
-	commas, inString := 0, false
-	for i := 0; i < len(text); i++ {
-		switch c := text[i]; {
-		case c == '\\':
-			i++
-		case c == '"':
-			inString = !inString
-		case c == ',' && !inString:
-			commas++
-		}
-	}
-	if commas >= limit {
+	if jsontext.HasManyElements(text, limit) {
 		return wrapDamaged(fmt.Errorf("its JSON has more than the limit of %d elements", limit))
 	}
 	return nil

@@ -4,13 +4,12 @@ import (
 	"bytes"
 	"encoding/base64"
 	"encoding/json"
+	stdtext "encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
-	"io"
-	"strconv"
 	"strings"
 	"time"
-	"unicode/utf16"
 	"unicode/utf8"
 
 	"github.com/starling-kv/starling/internal/base/jsontext"
@@ -61,19 +60,24 @@ func decodeStrictly(b []byte, into any) error {
 	if !utf8.Valid(b) {
 		return errors.New(`the text is not UTF-8: save the file as UTF-8, and write binary data as {"base64": "/w=="}`)
 	}
-	d := json.NewDecoder(bytes.NewReader(b))
-	d.DisallowUnknownFields()
-	err := d.Decode(into)
+	d := stdtext.NewDecoder(bytes.NewBuffer(b)) // reads b in place, and is stricter than package json
+	object, err := d.ReadValue()
+	if err == nil {
+		err = jsonv2.Unmarshal(object, into, json.DefaultOptionsV1(), jsonv2.RejectUnknownMembers(true))
+	}
 	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 		return fmt.Errorf("%q cannot be a JSON %s: see docs/reference/formats.md for the format", e.Field, e.Value)
 	}
 	if _, ok := errors.AsType[*time.ParseError](err); ok {
 		return errors.New("invalid time: use RFC 3339, such as 2030-01-02T15:04:05Z")
 	}
-	_, syntax := errors.AsType[*json.SyntaxError](err)
-	switch {
-	case syntax, errors.Is(err, io.ErrUnexpectedEOF):
-		return fmt.Errorf("invalid JSON (%w): put one complete object on each line, or export again if the file is truncated", err)
+	switch e, isRefused := errors.AsType[*stdtext.SyntacticError](err); {
+	case isRefused && errors.Is(e, stdtext.ErrDuplicateName):
+		return fmt.Errorf("the name %.50q appears twice in one object: remove one of them", e.JSONPointer.LastToken())
+	case isRefused && json.Valid(b): // the only other way in which the decoder is stricter
+		return fmt.Errorf(`%.6s is half of a surrogate pair: write binary data as {"base64": "/w=="}`, b[e.ByteOffset:])
+	case isRefused:
+		return fmt.Errorf("invalid JSON (%w): put one complete object on each line, or export again if the file is truncated", e.Err)
 	case err != nil && strings.HasPrefix(err.Error(), "json: unknown field"):
 		return fmt.Errorf("%.200s: correct its name or remove it", strings.TrimPrefix(err.Error(), "json: "))
 	case err != nil:
@@ -81,61 +85,5 @@ func decodeStrictly(b []byte, into any) error {
 	case len(bytes.TrimSpace(b[d.InputOffset():])) > 0:
 		return errors.New("unexpected text after the JSON object: put one object on each line")
 	}
-	return CheckLossless(b)
-}
-
-// CheckLossless rejects valid JSON that package json decodes with a silent loss: an object with a repeated
-// name, or a string with half of a surrogate pair.
-func CheckLossless(b []byte) error {
-	var open []map[string]bool // the names so far in each enclosing object
-	var last []byte            // the latest string
-	for i := 0; i < len(b); i++ {
-		switch b[i] {
-		case '{':
-			open = append(open, map[string]bool{})
-		case '}':
-			open = open[:len(open)-1]
-		case ':':
-			if open[len(open)-1][string(last)] {
-				return fmt.Errorf("the name %.50q appears twice in one object: remove one of them", last)
-			}
-			open[len(open)-1][string(last)] = true
-		case '"':
-			n, err := measureString(b[i+1:])
-			if err != nil {
-				return err
-			}
-			last, i = b[i+1:i+1+n], i+1+n
-		}
-	}
 	return nil
-}
-
-// measureString returns the position of the closing quote, given the text after a valid JSON string's opening quote.
-func measureString(b []byte) (n int, err error) {
-	for ; b[n] != '"'; n++ {
-		if b[n] != '\\' {
-			continue
-		}
-		if r := parseEscape(b[n:]); utf16.IsSurrogate(r) {
-			if utf16.DecodeRune(r, parseEscape(b[n+6:])) == utf8.RuneError {
-				return 0, fmt.Errorf(`%s is half of a surrogate pair: write binary data as {"base64": "/w=="}`, b[n:n+6])
-			}
-			n += 6
-		}
-		n++
-	}
-	return n, nil
-}
-
-// parseEscape returns the value of the \u escape sequence at the beginning of b, or 0 if there is none.
-func parseEscape(b []byte) rune {
-	if len(b) < 6 || string(b[:2]) != `\u` {
-		return 0
-	}
-	n, err := strconv.ParseUint(string(b[2:6]), 16, 16)
-	if err != nil {
-		return 0
-	}
-	return rune(n)
 }

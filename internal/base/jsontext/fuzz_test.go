@@ -11,7 +11,7 @@ func FuzzText(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		encoded, err := Text(b).MarshalJSON()
-		if encoded = bytes.TrimSuffix(encoded, []byte("\n")); err != nil || len(encoded) > Size(b) {
+		if err != nil || len(encoded) > Size(b) {
 			t.Fatalf("%q is encoded as %s (%v), but Size returns %d", b, encoded, err, Size(b))
 		}
 		var written bytes.Buffer

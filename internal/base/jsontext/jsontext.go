@@ -7,6 +7,8 @@ import (
 	"cmp"
 	"encoding/base64"
 	"encoding/json"
+	"encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
 	"fmt"
 	"io"
 	"strings"
@@ -25,11 +27,7 @@ func (t Text) MarshalJSON() ([]byte, error) {
 	if !utf8.ValidString(string(t)) {
 		return json.Marshal(binaryText{new([]byte(t))})
 	}
-	var out bytes.Buffer
-	e := json.NewEncoder(&out)
-	e.SetEscapeHTML(false) // HTML escaping is left to the encoder of the enclosing document
-	err := e.Encode(string(t))
-	return out.Bytes(), err
+	return jsonv2.Marshal(string(t), jsontext.EscapeForJS(true)) // HTML escaping is left to the encoder of the enclosing document
 }
 
 // Size returns an upper bound on the length of b as a JSON [Text], without encoding b.
@@ -150,4 +148,24 @@ func (n *Name) UnmarshalText(b []byte) error {
 	}
 	*n = Name(decoded)
 	return nil
+}
+
+// HasManyElements reports whether a JSON text has more than limit array elements and object members, judging by the commas
+// outside strings. Check this before decoding, because an element of two bytes can take hundreds in memory.
+func HasManyElements(text []byte, limit int) bool {
+	if len(text) <= limit || bytes.Count(text, []byte(",")) < limit {
+		return false
+	}
+	commas, inString := 0, false
+	for i := 0; i < len(text) && commas < limit; i++ {
+		switch c := text[i]; {
+		case c == '\\':
+			i++
+		case c == '"':
+			inString = !inString
+		case c == ',' && !inString:
+			commas++
+		}
+	}
+	return commas == limit
 }

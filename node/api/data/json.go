@@ -55,7 +55,7 @@ func (s *Service) readJSONBody(x *httpd.Exchange, c *call) ([]byte, error) {
 	if !utf8.Valid(body) {
 		return nil, httpd.BadRequest(`the body is not UTF-8: encode binary data in base64, such as {"base64": "/w=="}`)
 	}
-	if hasTooManyElements(body) {
+	if jsontext.HasManyElements(body, maxElements) {
 		return nil, httpd.BadRequest(fmt.Sprintf("the request has more than %d operations or %d JSON fields: send several smaller requests",
 			coordinator.MaxOps, maxElements))
 	}
@@ -72,26 +72,6 @@ func decodeBody(body []byte, into any, example string) error {
 // maxElements limits the number of JSON array elements and object fields in a request body. It leaves room
 // for about 20 metadata entries in each request of a full batch.
 const maxElements = 32 * maxBatch
-
-// hasTooManyElements reports whether a JSON body has at least maxElements commas outside strings. This must
-// be checked before decoding, because an empty element takes three bytes to send but hundreds in memory.
-func hasTooManyElements(body []byte) bool {
-	if bytes.Count(body, []byte(",")) < maxElements {
-		return false
-	}
-	commas, quoted := 0, false
-	for i := 0; i < len(body) && commas < maxElements; i++ {
-		switch c := body[i]; {
-		case c == '\\':
-			i++
-		case c == '"':
-			quoted = !quoted
-		case c == ',' && !quoted:
-			commas++
-		}
-	}
-	return commas == maxElements
-}
 
 // respondItems responds with v as JSON, without escaping HTML characters, and counts the body against the
 // memory budget.

@@ -3,10 +3,11 @@ package parse
 import (
 	"bytes"
 	"encoding/json"
+	"encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -15,61 +16,27 @@ import (
 // JSON decodes exactly one JSON document. It refuses unknown and repeated fields, so that none is silently
 // ignored.
 func JSON(b []byte, into any) error {
-	d := json.NewDecoder(bytes.NewReader(b))
-	d.DisallowUnknownFields()
-	if err := d.Decode(into); err != nil {
+	// The decoder reads a bytes.Buffer in place. It refuses repeated names at any depth.
+	d := jsontext.NewDecoder(bytes.NewBuffer(b), jsontext.AllowInvalidUTF8(true))
+	if _, err := d.ReadValue(); err != nil {
 		return err
 	}
-	if _, err := d.Token(); !errors.Is(err, io.EOF) {
+	if _, err := d.ReadToken(); !errors.Is(err, io.EOF) {
 		return errors.New("unexpected data after the JSON object")
 	}
-	return checkUniqueNames(b)
-}
-
-// checkUniqueNames fails if an object in a valid JSON document spells a name twice. Package json would keep
-// only the last value.
-func checkUniqueNames(b []byte) error {
-	names := make([][]byte, 0, 16) // the names in all open objects
-	starts := make([]int, 0, 8)    // for each open object, the index of its first name
-	var lastString []byte
-	for i := 0; i < len(b); i++ {
-		switch b[i] {
-		case '"':
-			lastString = b[i : i+measureString(b[i:])]
-			i += len(lastString) - 1
-		case ':':
-			names = append(names, lastString)
-		case '{':
-			starts = append(starts, len(names))
-		case '}':
-			first := starts[len(starts)-1]
-			slices.SortFunc(names[first:], bytes.Compare)
-			for j := first + 1; j < len(names); j++ {
-				if bytes.Equal(names[j-1], names[j]) {
-					return fmt.Errorf("%.100s is given twice in one object", string(names[j]))
-				}
-			}
-			names, starts = names[:first], starts[:len(starts)-1]
-		}
-	}
-	return nil
-}
-
-// measureString returns the length of the valid JSON string at the start of b, including its quotes.
-func measureString(b []byte) int {
-	i := 1
-	for ; b[i] != '"'; i++ {
-		if b[i] == '\\' {
-			i++
-		}
-	}
-	return i + 1
+	return jsonv2.Unmarshal(b, into, json.DefaultOptionsV1(), jsonv2.RejectUnknownMembers(true))
 }
 
 // DescribeJSONError rewords an error from [JSON] for the client, without the names of Go types.
 func DescribeJSONError(err error) string {
 	if errors.Is(err, io.EOF) {
 		return "the body is empty"
+	}
+	if e, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
+		if errors.Is(e, jsontext.ErrDuplicateName) {
+			return fmt.Sprintf("%.100q is given twice in one object", e.JSONPointer.LastToken())
+		}
+		return e.Err.Error()
 	}
 	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 		what := "the body"

@@ -2,6 +2,7 @@ package parse
 
 import (
 	"bytes"
+	"encoding/hex"
 	"fmt"
 	"strings"
 
@@ -62,37 +63,21 @@ func Unescape(s string) (string, error) {
 	}
 	var out strings.Builder
 	out.Grow(len(s))
-	for i := 0; i < len(s); i++ {
-		if s[i] != '%' {
-			out.WriteByte(s[i])
-			continue
+	for {
+		plain, rest, found := strings.Cut(s, "%")
+		out.WriteString(plain)
+		if !found {
+			return out.String(), nil
 		}
-		high, low := hexDigit(s, i+1), hexDigit(s, i+2)
-		if high < 0 || low < 0 {
+		digits := rest[:min(2, len(rest))]
+		var decoded [1]byte
+		if n, _ := hex.Decode(decoded[:], []byte(digits)); n == 0 {
 			return "", badRequest(fmt.Sprintf(
-				"bad percent-encoding %q: follow '%%' with two hexadecimal digits, and write a literal '%%' as %%25",
-				s[i:min(i+3, len(s))]))
+				"bad percent-encoding %q: follow '%%' with two hexadecimal digits, and write a literal '%%' as %%25", "%"+digits))
 		}
-		out.WriteByte(byte(high<<4 | low))
-		i += 2
+		out.WriteByte(decoded[0])
+		s = rest[2:]
 	}
-	return out.String(), nil
-}
-
-// hexDigit returns the value of the hexadecimal digit s[i], or -1 if there is no such digit.
-func hexDigit(s string, i int) int {
-	if i >= len(s) {
-		return -1
-	}
-	switch c := s[i]; {
-	case '0' <= c && c <= '9':
-		return int(c - '0')
-	case 'a' <= c && c <= 'f':
-		return int(c-'a') + 10
-	case 'A' <= c && c <= 'F':
-		return int(c-'A') + 10
-	}
-	return -1
 }
 
 func badRequest(message string) error {

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"io"
@@ -14,15 +15,14 @@ import (
 	"github.com/starling-kv/starling/internal/exportfile"
 )
 
-// jsonParser reads a sequence of JSON objects, which may be enclosed in an array and may span lines. It finds
-// the end of each object itself, because a [json.Decoder] neither counts lines nor limits the size of a value.
+// jsonParser reads a sequence of JSON objects, which may be enclosed in an array and may span lines.
 type jsonParser struct {
 	options Options
 	in      *bufio.Reader
 	line    int // the line of the next byte
 	inArray bool
-	count   int    // the number of objects so far
-	text    []byte // the latest object
+	count   int              // the number of objects so far
+	decoder jsontext.Decoder // its buffer holds the latest object
 }
 
 func (p *jsonParser) readRow() (row Row, keyParts []string, err error) {
@@ -67,41 +67,46 @@ func (p *jsonParser) skipToObject() error {
 	}
 }
 
-// readObject reads into p.text until the braces are balanced.
-func (p *jsonParser) readObject() error {
-	p.text = p.text[:0]
-	var n nesting
-	for len(p.text) < maxRowBytes {
-		c, err := p.in.ReadByte()
-		if errors.Is(err, io.EOF) {
-			return errors.New("the object has no closing brace: check whether the file is truncated")
-		}
-		if err != nil {
-			return err
-		}
-		p.text = append(p.text, c)
-		if n.addByte(c); n.braces == 0 {
-			return nil
-		}
-	}
-	return fmt.Errorf("the object is larger than %d MiB: split it, or extract its rows, as in jq -c '.items[]'", maxRowBytes>>20)
+// objectReader supplies one object to a [jsontext.Decoder], which would otherwise read ahead, and accept any size.
+type objectReader struct {
+	in   *bufio.Reader
+	size int   // the number of bytes so far
+	err  error // the reason why the object could not be read to its end
 }
 
-func (p *jsonParser) decodeObject() (fields object, err error) {
-	readErr := p.readObject()
-	if fields = p.text; !json.Valid(p.text) {
-		err = json.Unmarshal(p.text, &struct{}{})
+// Read implements [io.Reader]. It stops after each closing brace, because that may be the end of the object.
+func (r *objectReader) Read(b []byte) (int, error) {
+	switch _, r.err = r.in.Peek(1); {
+	case r.size == maxRowBytes:
+		r.err = fmt.Errorf("the object is larger than %d MiB: split it, or extract its rows, as in jq -c '.items[]'", maxRowBytes>>20)
+	case errors.Is(r.err, io.EOF):
+		r.err = errors.New("the object has no closing brace: check whether the file is truncated")
 	}
-	// A syntax error before the end of the text is also the reason why readObject found no closing brace.
-	if e, ok := errors.AsType[*json.SyntaxError](err); ok && (readErr == nil || int(e.Offset) < len(p.text)) {
-		line := p.line + bytes.Count(p.text[:max(0, e.Offset-1)], []byte("\n"))
-		return nil, fmt.Errorf("invalid JSON (%w, on line %d): correct or remove the object", err, line)
+	if r.err != nil {
+		return 0, r.err
 	}
-	p.line += bytes.Count(p.text, []byte("\n"))
-	switch err = cmp.Or(readErr, err); {
+	next, _ := r.in.Peek(min(len(b), r.in.Buffered(), maxRowBytes-r.size))
+	if i := bytes.IndexByte(next, '}'); i >= 0 {
+		next = next[:i+1]
+	}
+	r.size += len(next)
+	return r.in.Read(b[:len(next)])
+}
+
+func (p *jsonParser) decodeObject() (object, error) {
+	in := &objectReader{in: p.in}
+	p.decoder.Reset(in, lenient...)
+	text, err := p.decoder.ReadValue()
+	if e, ok := errors.AsType[*jsontext.SyntacticError](err); ok && in.err == nil {
+		line := p.line + bytes.Count(p.decoder.UnreadBuffer()[:e.ByteOffset], []byte("\n"))
+		return nil, fmt.Errorf("invalid JSON (%w, on line %d): correct or remove the object", e.Err, line)
+	}
+	p.line += bytes.Count(text, []byte("\n"))
+	fields := object(text)
+	switch err = cmp.Or(in.err, err); {
 	case err != nil:
 		return nil, err
-	case !utf8.Valid(p.text):
+	case !utf8.Valid(text):
 		return nil, errNotUTF8
 	case p.count == 1 && string(fields.lookUpField("format")) == `"`+exportfile.Format+`"`:
 		return nil, errors.New("the input comes from starling export, and names its own keys: remove --key-field")
@@ -130,7 +135,7 @@ func (o object) extractKey(names []string) ([]string, error) {
 }
 
 func (p *jsonParser) extractValue(fields object) (value, contentType string, err error) {
-	raw := p.text
+	raw := []byte(fields)
 	if p.options.ValueField != "" {
 		if raw, err = fields.findField(p.options.ValueField); err != nil {
 			return "", "", err
@@ -145,11 +150,11 @@ func (p *jsonParser) extractValue(fields object) (value, contentType string, err
 	return compact.String(), contentTypeJSON, err
 }
 
-// decodeString decodes a valid JSON string, unless package json would silently replace a part of it.
-func decodeString(raw []byte) (text string, err error) {
-	if exportfile.CheckLossless(raw) != nil {
+// decodeString decodes a JSON string that has valid syntax and is valid UTF-8.
+func decodeString(raw []byte) (string, error) {
+	text, err := jsontext.AppendUnquote(nil, raw)
+	if err != nil {
 		return "", fmt.Errorf(`the string %#.60q has half of a surrogate pair: correct its \u escapes`, raw)
 	}
-	err = json.Unmarshal(raw, &text)
-	return text, err
+	return string(text), nil
 }

@@ -2,67 +2,33 @@ package rowfile
 
 import (
 	"bytes"
-	"encoding/json"
+	"encoding/json/jsontext"
 	"fmt"
 	"slices"
 	"strings"
 )
 
-// nesting tracks the strings and brackets of JSON text.
-type nesting struct {
-	braces, brackets    int
-	inString, isEscaped bool
-}
-
-func (n *nesting) addByte(c byte) {
-	switch {
-	case n.isEscaped:
-		n.isEscaped = false
-	case c == '"':
-		n.inString = !n.inString
-	case n.inString:
-		n.isEscaped = c == '\\'
-	case c == '{':
-		n.braces++
-	case c == '}':
-		n.braces--
-	case c == '[':
-		n.brackets++
-	case c == ']':
-		n.brackets--
-	}
-}
+// lenient makes a decoder allow repeated names, so that it needs no memory to remember them. It also allows invalid Unicode,
+// for which this package has more helpful errors.
+var lenient = []jsontext.Options{jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)}
 
 // object is the text of a valid JSON object. It is searched in place, because a map of many short fields would take
 // over ten times as much memory.
 type object []byte
 
-// iterateFields yields the name and the JSON of each field.
+// iterateFields yields the name and the JSON of each field. The name is valid only until the next iteration.
 func (o object) iterateFields(yield func(name, raw []byte) bool) {
-	var n nesting
-	start, colon := 1, 0
-	for i, c := range o {
-		switch {
-		case n.inString || n.braces != 1 || n.brackets != 0:
-		case c == ':':
-			colon = i
-		case (c == ',' || c == '}') && colon > start:
-			if !yield(decodeName(bytes.TrimSpace(o[start:colon])), bytes.TrimSpace(o[colon+1:i])) {
-				return
-			}
-			start = i + 1
+	d := jsontext.NewDecoder(bytes.NewBuffer(o), lenient...) // reads o in place
+	_, _ = d.ReadToken()                                     // errors are impossible, because the object is valid
+	name := make([]byte, 0, 32)
+	for d.PeekKind() == jsontext.KindString {
+		quoted, _ := d.ReadValue()
+		name, _ = jsontext.AppendUnquote(name[:0], quoted)
+		raw, _ := d.ReadValue()
+		if !yield(name, o[d.InputOffset()-int64(len(raw)):d.InputOffset()]) { // unlike raw, this stays valid
+			return
 		}
-		n.addByte(c)
 	}
-}
-
-func decodeName(quoted []byte) []byte {
-	if bytes.IndexByte(quoted, '\\') < 0 {
-		return quoted[1 : len(quoted)-1]
-	}
-	var name string
-	_ = json.Unmarshal(quoted, &name) // the object is valid
-	return []byte(name)
 }
 
 // lookUpField returns the JSON of the last field with this name, or nil.

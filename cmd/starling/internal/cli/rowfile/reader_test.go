@@ -76,6 +76,7 @@ func TestKeysAndValues(t *testing.T) {
 	}{
 		{`{"id": 9007199254740993, "n": 1.10}`, Options{}, `9007199254740993={"id":9007199254740993,"n":1.10}`},
 		{`{"_id":{"$oid":"a"},"v":"x\\"}`, Options{KeyFields: []string{"_id.$oid"}, ValueField: "v"}, `a=x\`},
+		{`{"id":1, "\u0069d" : "\ud83d\ude00" , "\ud83d":"\ud83d", "v":{}}`, Options{ValueField: "v"}, `😀={}`},
 		{`{"id":1,"v":[1, 2]}`, Options{ValueField: "v"}, `1=[1,2]`},
 		{"a,b,v\n1 ,2, x ", Options{KeyFields: []string{"B", "a"}, KeyPrefix: "u/", ValueField: "v"}, "u/2:1= x "},
 		{"id:v\n1:a\n1:b", Options{Separator: ':', ValueField: "v", AllowDuplicates: true}, "1=a\n1=b"},
@@ -133,6 +134,9 @@ func TestErrorsNameLineAndCause(t *testing.T) {
 		{"id,v\n1,a\n\n1,b", `line 4: the key "1" already appears on line 2`},
 		{"id\n" + strings.Repeat("k", 3000), "line 2: a key may have at most"},
 		{"{\n\"id\":1}\n{\"id\":2\n{\"id\":3}", "line 3: invalid JSON"},
+		{"{\"id\":1}\n{\"id\":2,\n\"v\":{},\n\"w\":x\n}", "on line 4"},
+		{`{"id":1,"v":{"a":"}`, "line 1: the object has no closing brace"},
+		{`{"id":"` + strings.Repeat("a", maxRowBytes) + `"}`, "line 1: the object is larger than 16 MiB"},
 		{`[{"id":1},{"ID":2}]`, `line 1: object 2: the field "id" is not among ["ID"]`},
 		{`{"rows":[{"id":1}]}`, `jq -c '."rows"[]'`},
 		{`[["id"]]`, "line 1: found '[' instead of a JSON object"},
