@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/splitmix"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -64,11 +65,8 @@ func (p *backoffState) resetBackoff(now time.Time) { p.failures, p.waits, p.notB
 
 // addJitter returns a random duration between 75% and 125% of d.
 func (p *peerPlan) addJitter(d time.Duration) time.Duration {
-	p.random += 0x9e3779b97f4a7c15
-	x := p.random // the finalizer of splitmix64 (Steele and others, 2014)
-	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
-	x = (x ^ x>>27) * 0x94d049bb133111eb
-	x ^= x >> 31
+	x := splitmix.Hash(p.random)
+	p.random += splitmix.Increment
 	return d - d/4 + time.Duration(x%uint64(d/2+1))
 }
 

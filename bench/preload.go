@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/base/splitmix"
 )
 
 // Preload fills a store before it is measured.
@@ -66,7 +67,7 @@ func (p *Preload) writeShare(ctx context.Context, i int, stride int64, values []
 		}
 		index := nth * stride % p.Keys
 		key = appendKey(key[:0], p.Set, index, p.KeySize)
-		at := int(splitMix(uint64(index)) % uint64(len(values)-p.ValueSize))
+		at := int(splitmix.Hash(uint64(index)) % uint64(len(values)-p.ValueSize))
 		if p.Tokens != nil {
 			token, _ = p.Tokens.get(token[:0], index)
 		}

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/starling-kv/starling/internal/base/splitmix"
 )
 
 // Operation is the kind of a request.
@@ -130,18 +132,10 @@ func (c *chooser) next(r *rand.Rand, size int64) int64 {
 		return size - 1 - c.zipf.rank(r.Float64())
 	case Zipf:
 		// Hash the rank, so that popular keys are not adjacent.
-		return int64(splitMix(uint64(c.zipf.rank(r.Float64()))) % uint64(c.keys))
+		return int64(splitmix.Hash(uint64(c.zipf.rank(r.Float64()))) % uint64(c.keys))
 	case Uniform:
 	}
 	return r.Int64N(c.keys)
-}
-
-// splitMix is the finalizer of SplitMix64, a bijective hash function.
-func splitMix(x uint64) uint64 {
-	x += 0x9e3779b97f4a7c15
-	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
-	x = (x ^ x>>27) * 0x94d049bb133111eb
-	return x ^ x>>31
 }
 
 // theta is the exponent of YCSB's Zipf distribution.

@@ -5,6 +5,8 @@ import (
 	"encoding/binary"
 
 	"github.com/cespare/xxhash/v2"
+
+	"github.com/starling-kv/starling/internal/base/splitmix"
 )
 
 // Every tree has Fanout inner nodes with Fanout leaves each, so Leaves = Fanout * Fanout.
@@ -28,15 +30,7 @@ func (l Leaf) Node() Node {
 	if l == (Leaf{}) {
 		return 0
 	}
-	return nonZeroNode(mixBits(mixBits(l.Sum) + uint64(l.Count)))
-}
-
-// mixBits is the splitmix64 finalizer (Steele et al., 2014). It is a bijection.
-func mixBits(x uint64) uint64 {
-	x += 0x9e3779b97f4a7c15
-	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
-	x = (x ^ x>>27) * 0x94d049bb133111eb
-	return x ^ x>>31
+	return nonZeroNode(splitmix.Hash(splitmix.Hash(l.Sum) + uint64(l.Count)))
 }
 
 // Node is the hash of a leaf, an inner node or a whole tree. It is zero if and only if that subtree is empty.

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/base/splitmix"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -13,7 +14,7 @@ var testCluster = ClusterID{0: 0xc1, 15: 0x05}
 // member returns the i-th test member, whose id looks random.
 func member(i int, zone string, weight uint32) Member {
 	return Member{
-		ID:      kv.NodeID(splitMix64(uint64(i))),
+		ID:      kv.NodeID(splitmix.Hash(uint64(i))),
 		Name:    fmt.Sprintf("node-%d", i),
 		Address: fmt.Sprintf("10.0.0.1:%d", i+1),
 		Zone:    zone,

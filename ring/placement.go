@@ -3,6 +3,7 @@ package ring
 import (
 	"slices"
 
+	"github.com/starling-kv/starling/internal/base/splitmix"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -81,7 +82,7 @@ func computeTable(l, prev *Layout) []uint16 {
 		seeds:      make([]uint64, len(l.members)),
 	}
 	for i, m := range l.members {
-		pl.seeds[i] = splitMix64(uint64(m.ID))
+		pl.seeds[i] = splitmix.Hash(uint64(m.ID))
 	}
 	if prev != nil {
 		pl.old, pl.oldWidth = translateTable(prev, l.members), prev.width
@@ -369,17 +370,8 @@ func (st *stage) transferSlot(slot int, v uint16) {
 // It keeps assignments from following the order of members or partitions.
 func shuffle[T any](s []T, seed uint64) {
 	for i := len(s) - 1; i > 0; i-- {
-		seed = splitMix64(seed)
+		seed = splitmix.Hash(seed)
 		j := seed % uint64(i+1)
 		s[i], s[j] = s[j], s[i]
 	}
-}
-
-// splitMix64 is the SplitMix64 generator (Steele, Lea and Flood, "Fast splittable pseudorandom number
-// generators", 2014).
-func splitMix64(x uint64) uint64 {
-	x += 0x9e3779b97f4a7c15
-	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
-	x = (x ^ x>>27) * 0x94d049bb133111eb
-	return x ^ x>>31
 }

@@ -9,6 +9,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/internal/base/splitmix"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
 )
@@ -399,7 +400,7 @@ func TestFiftyChanges(t *testing.T) {
 			l := compute(t, ms, powerOfTwo(64*25), nil)
 			sumMoved, sumLeast := map[int]int{}, map[int]int{}
 			for range changes {
-				random = splitMix64(random)
+				random = splitmix.Hash(random)
 				i := int(random % uint64(len(ms)))
 				switch kind := random >> 32 % 3; {
 				case len(ms) < 16 || kind == 0 && len(ms) < 25:

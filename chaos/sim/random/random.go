@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 
 	"github.com/cespare/xxhash/v2"
+
+	"github.com/starling-kv/starling/internal/base/splitmix"
 )
 
 // These salts are mixed into the seed, so that each kind of random choice is independent of the others. Add
@@ -63,10 +65,7 @@ const (
 func Mix(parts ...uint64) uint64 {
 	var x uint64
 	for _, p := range parts {
-		x += p + 0x9e3779b97f4a7c15
-		x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
-		x = (x ^ x>>27) * 0x94d049bb133111eb
-		x ^= x >> 31
+		x = splitmix.Hash(x + p)
 	}
 	return x
 }

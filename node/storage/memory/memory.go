@@ -12,6 +12,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/starling-kv/starling/internal/base/splitmix"
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
@@ -66,10 +67,7 @@ func LoseFrom(k int) Loss { return func(index, _ int) bool { return index >= k }
 // commit and keep a later one, as can happen when a log spans two files.
 func LoseSome(seed uint64) Loss {
 	return func(index, _ int) bool {
-		x := seed + uint64(index+1)*0x9e3779b97f4a7c15
-		x = (x ^ x>>30) * 0xbf58476d1ce4e5b9 // splitmix64 (Steele and others, 2014)
-		x = (x ^ x>>27) * 0x94d049bb133111eb
-		return (x^x>>31)&1 == 1
+		return splitmix.Hash(seed+uint64(index)*splitmix.Increment)&1 == 1
 	}
 }
 
