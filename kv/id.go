@@ -3,12 +3,11 @@ package kv
 import (
 	"bytes"
 	"encoding/binary"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"strconv"
-	"strings"
 	"time"
+	"uuid"
 )
 
 // NodeID identifies a node. It consists of 64 random bits that are drawn when the node's data directory is
@@ -70,25 +69,18 @@ func (id WriteID) SameMaker(o WriteID) bool { return id.Maker() == o.Maker() }
 
 // ParseWriteID parses a version 7 UUID in the standard text form.
 func ParseWriteID(s string) (WriteID, error) {
-	var id WriteID
-	digits := strings.ReplaceAll(s, "-", "")
-	if len(s) != 36 || len(digits) != 32 || s[8] != '-' || s[13] != '-' || s[18] != '-' || s[23] != '-' {
-		return WriteID{}, fmt.Errorf("%w, not %q", ErrWriteID, s)
-	}
-	if _, err := hex.Decode(id[:], []byte(digits)); err != nil {
+	id, err := uuid.Parse(s)
+	if err != nil || len(s) != 36 { // Parse also accepts three other forms, which have other lengths
 		return WriteID{}, fmt.Errorf("%w, not %q", ErrWriteID, s)
 	}
 	if id[6]>>4 != 7 || id[8]>>6 != 2 {
 		return WriteID{}, fmt.Errorf("%w, but %q has another version or variant", ErrWriteID, s)
 	}
-	return id, nil
+	return WriteID(id), nil
 }
 
 // String returns the id in the standard text form of a UUID.
-func (id WriteID) String() string {
-	h := hex.EncodeToString(id[:])
-	return strings.Join([]string{h[:8], h[8:12], h[12:16], h[16:20], h[20:]}, "-")
-}
+func (id WriteID) String() string { return uuid.UUID(id).String() }
 
 // IsZero reports whether id is the zero WriteID.
 func (id WriteID) IsZero() bool { return id == WriteID{} }

@@ -72,6 +72,14 @@ type Blob struct {
 	Data []byte
 }
 
+// BlobBytes returns the total size of the blobs' data.
+func BlobBytes(blobs []Blob) (size int) {
+	for _, b := range blobs {
+		size += len(b.Data)
+	}
+	return size
+}
+
 // Version is a sibling together with its dot.
 type Version = vclock.Versioned[Sibling]
 

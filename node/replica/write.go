@@ -261,7 +261,7 @@ func (s *storeCall) buildStep() (step storage.Step, err error) {
 		return step, err
 	}
 	s.parts = append(s.inline[:0], incomingRecord{slotOf(v, s.req.Key, s.req.Target), incoming, s.req.Record})
-	size, removes := len(s.req.Record)+blobBytes(s.req.Blobs), incoming.Removes() && len(s.req.Blobs) == 0
+	size, removes := len(s.req.Record)+kv.BlobBytes(s.req.Blobs), incoming.Removes() && len(s.req.Blobs) == 0
 	if t := s.req.Extra; t != nil {
 		s.clock.Hear(t.Clock)
 		for _, more := range t.Records {

@@ -458,14 +458,7 @@ func (l *groupLog) requeueSteps(steps []*logStep) {
 // storedBytes estimates how much of a replica's transaction the writes take, index entries included.
 func storedBytes(writes []kv.PendingWrite) (size int) {
 	for i := range writes {
-		size += 128 + 4*writes[i].Key.Size() + len(writes[i].Encoded) + blobBytes(writes[i].Blobs)
-	}
-	return size
-}
-
-func blobBytes(blobs []kv.Blob) (size int) {
-	for _, b := range blobs {
-		size += len(b.Data)
+		size += 128 + 4*writes[i].Key.Size() + len(writes[i].Encoded) + kv.BlobBytes(writes[i].Blobs)
 	}
 	return size
 }

@@ -245,7 +245,7 @@ func fitsLog(writes []kv.PendingWrite) bool {
 	size := 0
 	for i := range writes {
 		w := &writes[i]
-		if size += len(w.Key.Name) + len(w.Key.Item) + len(w.Encoded) + blobBytes(w.Blobs); !w.FitsLog() {
+		if size += len(w.Key.Name) + len(w.Key.Item) + len(w.Encoded) + kv.BlobBytes(w.Blobs); !w.FitsLog() {
 			return false
 		}
 	}
