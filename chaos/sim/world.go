@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"sync"
 	"testing"
@@ -253,11 +254,7 @@ func (w *world) stop() {
 // failAttempts ends all client requests in progress at a crashed process, giving each a connection-lost
 // error.
 func (w *world) failAttempts(p *process) {
-	pending := make([]*attempt, 0, len(p.attempts))
-	for a := range p.attempts {
-		pending = append(pending, a)
-	}
-	slices.SortFunc(pending, func(a, b *attempt) int { return cmp.Or(a.op.ID-b.op.ID, a.tries-b.tries) })
+	pending := slices.SortedFunc(maps.Keys(p.attempts), func(a, b *attempt) int { return cmp.Or(a.op.ID-b.op.ID, a.tries-b.tries) })
 	for _, a := range pending {
 		delete(p.attempts, a)
 		w.sched.Schedule(w.sched.Now(), fmt.Sprintf("#%d loses its node", a.op.ID), func() { a.finish(result{err: errConnectionLost}) })

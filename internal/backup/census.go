@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/json"
 	"iter"
+	"maps"
 	"slices"
 	"time"
 
@@ -110,11 +111,7 @@ func findUnapplied(entries iter.Seq[Entry]) map[keyID]loggedWrite {
 			delete(writes, w.write.record)
 		}
 	}
-	for record, w := range writes {
-		if uncommitted[w.write.key] {
-			delete(writes, record)
-		}
-	}
+	maps.DeleteFunc(writes, func(_ keyID, w loggedWrite) bool { return uncommitted[w.write.key] })
 	return writes
 }
 

@@ -4,6 +4,8 @@
 package kvjson
 
 import (
+	"encoding/binary"
+	"encoding/hex"
 	"fmt"
 	"time"
 
@@ -156,10 +158,7 @@ func MetaMap(meta []kv.Meta) map[string]string {
 
 // formatHex64 formats v as sixteen hexadecimal digits.
 func formatHex64(v uint64) string {
-	const digits = "0123456789abcdef"
 	var b [16]byte
-	for i := range b {
-		b[i] = digits[v>>(60-4*i)&15]
-	}
+	hex.Encode(b[:], binary.BigEndian.AppendUint64(make([]byte, 0, 8), v))
 	return string(b[:])
 }

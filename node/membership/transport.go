@@ -2,7 +2,9 @@ package membership
 
 import (
 	"errors"
+	"maps"
 	"net"
+	"slices"
 	"sync"
 	"time"
 
@@ -112,10 +114,7 @@ func (g *guardedTransport) Shutdown() error {
 		return nil
 	}
 	g.closed = true
-	open := make([]*guardedConn, 0, len(g.open))
-	for c := range g.open {
-		open = append(open, c)
-	}
+	open := slices.Collect(maps.Keys(g.open))
 	g.mu.Unlock()
 	for _, c := range open {
 		_ = c.Close() // the connection is unusable afterwards, even if Close fails

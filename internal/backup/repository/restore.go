@@ -431,11 +431,7 @@ func (v *Repository) Verify(ctx context.Context, m *backup.Manifest, done func(p
 		})
 	}
 	err := group.Wait()
-	var all []Failure
-	for _, p := range parts {
-		all = append(all, p...)
-	}
-	return all, err
+	return slices.Concat(parts...), err
 }
 
 func (v *Repository) verifySpan(ctx context.Context, m *backup.Manifest, s backup.Span) ([]Failure, error) {

@@ -2,6 +2,8 @@ package data
 
 import (
 	"bytes"
+	"encoding/binary"
+	"encoding/hex"
 	"errors"
 	"slices"
 	"strconv"
@@ -166,11 +168,7 @@ func formatETag(id uint64) string {
 
 // appendHex appends v as sixteen hexadecimal digits.
 func appendHex(dst []byte, v uint64) []byte {
-	const digits = "0123456789abcdef"
-	for shift := 60; shift >= 0; shift -= 4 {
-		dst = append(dst, digits[v>>shift&15])
-	}
-	return dst
+	return hex.AppendEncode(dst, binary.BigEndian.AppendUint64(make([]byte, 0, 8), v))
 }
 
 func formatHex(v uint64) string { return string(appendHex(nil, v)) }

@@ -3,10 +3,10 @@ package fileio
 import (
 	"bufio"
 	"errors"
+	"fmt"
 	"io"
 	"os"
 	"path/filepath"
-	"strconv"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -116,17 +116,9 @@ func SetReadAhead(dir string, on bool, match func(name string) bool) {
 		if !inDir || !match(name) {
 			continue
 		}
-		if start, end, ok := parseAddresses(lines.Text()); ok {
+		var start, end uintptr
+		if _, err := fmt.Sscanf(lines.Text(), "%x-%x", &start, &end); err == nil {
 			_, _, _ = unix.Syscall(unix.SYS_MADVISE, start, end-start, advice)
 		}
 	}
-}
-
-// parseAddresses returns the address range with which a line of /proc/self/maps begins.
-func parseAddresses(line string) (start, end uintptr, ok bool) {
-	addresses, _, _ := strings.Cut(line, " ")
-	first, last, _ := strings.Cut(addresses, "-")
-	from, fromErr := strconv.ParseUint(first, 16, 64)
-	to, toErr := strconv.ParseUint(last, 16, 64)
-	return uintptr(from), uintptr(to), fromErr == nil && toErr == nil
 }
