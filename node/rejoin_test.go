@@ -184,6 +184,10 @@ func TestRejoinRefuses(t *testing.T) {
 	nodes := startCluster(t, 1)
 	taken := &membership.IdentityError{Name: "n1", ID: 1, HeldBy: 2, Source: "the layout"}
 	n := nodes[0]
+	doRequest(t, http.MethodPut, n.ClientURL()+"/v1/kv/b/k", nil, strings.NewReader("v"))
+	if err := n.Close(); err != nil {
+		t.Fatal(err)
+	}
 	if err := n.Rejoin(taken); !errors.Is(err, taken) || strings.Contains(err.Error(), "empty directory can") {
 		t.Errorf("without rejoin-empty: %v", err)
 	}
