@@ -177,10 +177,11 @@ func TestContendedRegressionSeeds(t *testing.T) {
 func TestDeviceRegressionSeeds(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	for seed, why := range map[uint64]string{
-		20270105965: "sim: a checkpoint whose sync had failed was found at the next start, and then lost in a power cut",
-		20270107371: "write: a coordinator with a broken disk could not resend its records, and no other replica was asked",
-		20270108038: "sim: a write replaced only the winner of two concurrent overwrites, so the hidden value returned",
-		20270109081: "rebalance: only a leaving node had survived, and neither a removal nor a cancel was accepted",
+		20270105965:    "sim: a checkpoint whose sync had failed was found at the next start, and then lost in a power cut",
+		20270107371:    "write: a coordinator with a broken disk could not resend its records, and no other replica was asked",
+		20270108038:    "sim: a write replaced only the winner of two concurrent overwrites, so the hidden value returned",
+		20270108102808: "sim: a delete left a concurrent increment, and so kept the key's expiry",
+		20270109081:    "rebalance: only a leaving node had survived, and neither a removal nor a cancel was accepted",
 	} {
 		for _, p := range drawFromFlags(t, seed) {
 			if r := Execute(t, p); r.Failed() {

@@ -163,8 +163,14 @@ func (h *History) maySetExpiry(e, v, r *Operation) bool {
 		return false
 	}
 	return !h.hasOp(e.Key, func(o *Operation) bool {
-		return h.mustOverwrite(o, e) && mustReflect(r, o) && (o == v || o.precedes(v))
+		return h.mustOverwrite(o, e) && mustReflect(r, o) && (o == v || o.precedes(v)) && !h.mayKeepExpiry(o, e)
 	})
+}
+
+// mayKeepExpiry reports whether o is a delete that may leave a concurrent increment, and with it the expiry that e has set on the key.
+func (h *History) mayKeepExpiry(o, e *Operation) bool {
+	isLeft := func(i *Operation) bool { return i.Kind == plan.AddToCounter && !i.precedes(o) && !o.precedes(i) }
+	return o.Kind == plan.Delete && e.Kind == plan.Expire && !h.plan.Mix.Bucket.Home && h.hasOp(o.Key, isLeft)
 }
 
 // mayHaveExpired reports whether the read r may find the value v expired. An expiry does not count if a majority has

@@ -101,3 +101,20 @@ func TestHiddenOverwriteReturnsOnlyIfItsRivalIsReplaced(t *testing.T) {
 		}
 	}
 }
+
+func TestDeleteKeepsExpiryOnlyBesideIncrement(t *testing.T) {
+	for end, wantsExpiry := range map[int]bool{4: false, 6: true} {
+		h := NewHistory(plan.Plan{Mix: &plan.Mix{}}, func() time.Duration { return 0 })
+		add := func(kind plan.OpKind, begin, end int) *Operation {
+			o := &Operation{Op: plan.Op{ID: len(h.Ops), Kind: kind, N: 3, R: 2, W: 2}, Outcome: OK, Begin: begin, End: end}
+			h.Ops = append(h.Ops, o)
+			return o
+		}
+		expire := add(plan.Expire, 1, 2)
+		add(plan.AddToCounter, 3, end)
+		add(plan.Delete, 5, 7).Condition = plan.Overwrite
+		if later := add(plan.AddToCounter, 8, 9); h.maySetExpiry(expire, later, add(plan.Read, 10, 11)) != wantsExpiry {
+			t.Errorf("after an increment that ends at %d, the expiry may stay: %t", end, !wantsExpiry)
+		}
+	}
+}
