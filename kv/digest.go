@@ -8,8 +8,8 @@ import (
 )
 
 // Leaf returns the key's leaf in the Merkle tree of its partition. The low bits of [Key.Hash] select the
-// leaf, and the high bits select the partition.
-func (k Key) Leaf() uint8 { return uint8(k.Hash()) }
+// leaf, and the high bits select the partition. The low bits do not depend on the key's group.
+func (k Key) Leaf() uint8 { return uint8(k.hashName()) }
 
 // Digest returns a hash of a key and the canonical encoding of its record. Different records collide with a
 // probability of 2^-64. Clients cannot force a collision, because a record contains random actors and
