@@ -19,9 +19,9 @@ type Group struct {
 
 	tombstoneBytes int // shared by the buffers
 
-	// Pending is called after each command of a batch, so it recounts only the buffers that were used since its last call.
-	ops, size int
-	uncounted []*groupBuffer
+	// Pending and Savepoint are called after each command of a batch, so each visits only the buffers that were used since its last call.
+	ops, size          int
+	uncounted, unsaved []*groupBuffer
 }
 
 // groupBuffer is the buffer of one key, with its share of the group's totals.
@@ -29,12 +29,15 @@ type groupBuffer struct {
 	WriteBuffer
 
 	countedOps, countedSize int
-	isUncounted             bool
+	isUncounted, isUnsaved  bool
 }
 
-func (g *Group) markUncounted(buf *groupBuffer) {
+func (g *Group) markUsed(buf *groupBuffer) {
 	if !buf.isUncounted {
 		buf.isUncounted, g.uncounted = true, append(g.uncounted, buf)
+	}
+	if !buf.isUnsaved {
+		buf.isUnsaved, g.unsaved = true, append(g.unsaved, buf)
 	}
 }
 
@@ -47,7 +50,7 @@ func NewGroup(t *coordinator.Txn) *Group { return &Group{txn: t, buffers: map[kv
 func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 	buf := g.buffers[key]
 	if buf != nil {
-		g.markUncounted(buf)
+		g.markUsed(buf)
 		return &buf.WriteBuffer, nil
 	}
 	if group, ok := key.Group(); !ok || group != g.txn.Key {
@@ -59,7 +62,7 @@ func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 	}
 	buf = &groupBuffer{WriteBuffer: WriteBuffer{source: t, key: key, clock: t.Clock, tombstoneBytes: &g.tombstoneBytes}}
 	g.buffers[key], g.order = buf, append(g.order, buf)
-	g.markUncounted(buf)
+	g.markUsed(buf)
 	return &buf.WriteBuffer, nil
 }
 
@@ -87,17 +90,18 @@ func (g *Group) Commit(ctx context.Context) error {
 
 // Savepoint calls [WriteBuffer.Savepoint] for all keys, and reports whether any of them has changed.
 func (g *Group) Savepoint() (changed bool) {
-	for _, buf := range g.order {
-		changed = buf.Savepoint() || changed
+	for _, buf := range g.unsaved {
+		changed, buf.isUnsaved = buf.Savepoint() || changed, false
 	}
+	g.unsaved = g.unsaved[:0]
 	return changed
 }
 
 // Rollback discards all writes since the last [Group.Savepoint].
 func (g *Group) Rollback() {
-	for _, buf := range g.order {
+	for _, buf := range g.unsaved {
 		buf.Rollback()
-		g.markUncounted(buf)
+		g.markUsed(buf)
 	}
 }
 
