@@ -124,8 +124,11 @@ func TestRecoveryCommands(t *testing.T) {
 	d := startDevWithRole(t, "real", "--nodes=2", "--zones=2", "--dir="+dir, "--set=partitions=16", "--set=default-n=1")
 	t.Setenv("STARLING_ENDPOINT", d.next().Client)
 	d.next()
-	expectRun(t, 0, "", "bucket set carts --n=2")
-	expectRun(t, 0, "", "put carts/ann milk --w=2")
+	key := "carts/ann" // a read with n=2 also needs the replica for n=1, which must therefore be the surviving node
+	for strings.Contains(starling(t, "", "status", "--key", key, "-o", "json").out, `"preference":[{"node":"n2"`) {
+		key += "a"
+	}
+	expectRun(t, 0, "", "put "+key+" milk --n=2 --w=2")
 	expectRun(t, 0, "n1 already serves its data", "cluster confirm-start n1")
 	expectRun(t, base.ExitUsage, "there is no member n9", "cluster confirm-start n9 --yes")
 	expectRun(t, 0, "no node reports lost data", "cluster acknowledge-loss")
@@ -140,7 +143,7 @@ func TestRecoveryCommands(t *testing.T) {
 	expectRun(t, 0, "n1 serves its data", "cluster confirm-start n1 --yes")
 	d.next()
 	<-restarted
-	expectRun(t, 0, "milk", "get carts/ann --r=local_quorum")
+	expectRun(t, 0, "milk", "get "+key+" --n=2 --r=local_quorum")
 
 	if err := os.RemoveAll(filepath.Join(dir, "n2", "data")); err != nil {
 		t.Fatal(err)
