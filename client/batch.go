@@ -162,7 +162,7 @@ func (c *Client) sendBatch(ctx context.Context, req request, requests []BatchReq
 	}
 	for i := range results {
 		results[i] = body.Answers[i].toResult(&requests[i], res.inDoubt)
-		c.noteRefusedID(req, res.writeID, results[i].Err)
+		c.noteRefusedID(&req, res.writeID, results[i].Err)
 	}
 	return results, nil
 }
@@ -175,7 +175,7 @@ func (c *Client) newBatchRequest(requests []BatchRequest, b Batch) (req request,
 	req.path = batchPath
 	query(req.query).set("monotonic", "true", b.Monotonic)
 	query(req.query).set("exact", "true", b.Exact)
-	req.header.Set("Content-Type", typeJSON)
+	req.header.set("Content-Type", typeJSON)
 	hasWrites := false
 	for i := range requests {
 		r := &requests[i]
@@ -192,7 +192,7 @@ func (c *Client) newBatchRequest(requests []BatchRequest, b Batch) (req request,
 		req.body, err = encodeBatch(requests, true)
 		return req, err
 	}
-	req.header.Del(headerWriteID)
+	req.header.remove(headerWriteID)
 	req.encodeBody = func(id kv.WriteID) ([]byte, error) { return encodeBatch(addWriteIDs(requests, id), false) }
 	if !req.hasOwnID {
 		req.body, err = req.encodeBody(req.writeID)

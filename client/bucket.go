@@ -136,7 +136,7 @@ func (c *Client) doBucketRequest(ctx context.Context, req request, into any) err
 		}
 		req.path = "/buckets/" + req.key.Bucket
 	}
-	req.header, req.timeout = http.Header{}, bucketTimeout
+	req.timeout = bucketTimeout
 	res, err := c.do(ctx, req)
 	if err != nil {
 		return err

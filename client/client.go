@@ -37,8 +37,8 @@ type Config struct {
 	// AllowTokenOverHTTP sends the token to the hosts of the given endpoints even over plain HTTP, where anyone on the
 	// network can read it. It is meant for a proxy on a trusted network. Other discovered nodes never get it that way.
 	AllowTokenOverHTTP bool
-	// Transport sends the HTTP requests. If it is nil, the client creates its own. It cannot be combined with
-	// Roots.
+	// Transport sends the HTTP requests. If it is nil, the client creates its own, and sends small concurrent requests
+	// over one shared connection to each node, which is much faster. It cannot be combined with Roots.
 	Transport http.RoundTripper
 	// Discovery controls whether the client uses nodes other than the given endpoints. By default, discovery
 	// is on unless Transport is set, or an endpoint uses https and Roots is not set.
@@ -77,7 +77,7 @@ const (
 	defaultAttempts = 8
 	dialTimeout     = 3 * time.Second
 	idleTimeout     = 90 * time.Second
-	idlePerHost     = 64
+	idlePerHost     = 1024 // a burst of that many concurrent requests finds its connections again
 )
 
 // Client sends requests to a cluster. It is safe for concurrent use.
@@ -91,6 +91,10 @@ type Client struct {
 	prober    prober
 	token     *bearer.Token
 	clock     *writeclock.Clock
+
+	hasOwnTransport     bool        // whether [Config.Transport] was nil, so that connections may be shared
+	ordinaryReadsLeft   bucketHints // how many of a bucket's next reads avoid the shared connections
+	readsBeforePutUntil bucketHints // until this time in Unix nanoseconds, [Client.Put] reads the bucket's keys itself
 }
 
 // New returns a client for the cluster that the endpoints belong to. Each endpoint is the address of a node,
@@ -127,7 +131,8 @@ func New(endpoints []string, c Config) (*Client, error) {
 	c = c.withDefaults()
 	token.Set(c.Token)
 	d := newDialer(c.Roots, token)
-	if c.Transport == nil {
+	hasOwnTransport := c.Transport == nil
+	if hasOwnTransport {
 		c.Transport = newTransport(d)
 	}
 	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
@@ -135,6 +140,7 @@ func New(endpoints []string, c Config) (*Client, error) {
 	cl := &Client{
 		cfg: c, pool: newPool(given), dialer: d, scheme: scheme, token: token, clock: writeclock.New(c.Now),
 		http: &http.Client{Transport: c.Transport, CheckRedirect: noRedirect}, prober: prober{closing: closing, cancel: cancel},
+		hasOwnTransport: hasOwnTransport,
 	}
 	if discover {
 		cl.startDiscovery()
@@ -168,7 +174,7 @@ func (c Config) discoveryEnabled(scheme string) (bool, error) {
 }
 
 // Close stops discovery and probes, and closes idle connections. Requests in progress continue until they
-// finish or time out.
+// finish or time out, and a shared connection closes after its last one.
 func (c *Client) Close() {
 	c.stopProbes()
 	c.stopDiscovery()

@@ -33,7 +33,7 @@ func (c *Client) assignWriteID(ctx context.Context, e *endpoint, req *request, r
 
 // sampleClock requests the time from e. The status of the response does not matter.
 func (c *Client) sampleClock(ctx context.Context, e *endpoint, timeout time.Duration) error {
-	probe := request{method: http.MethodGet, path: "/livez", timeout: min(timeout, attemptTimeout(0))}
+	probe := &request{method: http.MethodGet, path: "/livez", timeout: min(timeout, attemptTimeout(0))}
 	if _, err := c.sendWithTimeout(ctx, e, probe); err != nil {
 		return c.noteUnreachable(ctx, e, err)
 	}
@@ -43,7 +43,7 @@ func (c *Client) sampleClock(ctx context.Context, e *endpoint, timeout time.Dura
 func setWriteID(r *request, id kv.WriteID) (err error) {
 	r.writeID = id
 	if r.encodeBody == nil {
-		r.header.Set(headerWriteID, id.String())
+		r.header.set(headerWriteID, id.String())
 		return nil
 	}
 	r.body, err = r.encodeBody(id)
@@ -52,7 +52,7 @@ func setWriteID(r *request, id kv.WriteID) (err error) {
 
 // noteRefusedID reports whether err refuses an ID that the client has generated. Only a first attempt casts doubt on the clock,
 // because a busy key also refuses retries whose time is right.
-func (c *Client) noteRefusedID(req request, id kv.WriteID, err error) bool {
+func (c *Client) noteRefusedID(req *request, id kv.WriteID, err error) bool {
 	if !req.sendAttempt || CodeOf(err) != kv.CodeWriteIDExpired {
 		return false
 	}

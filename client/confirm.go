@@ -139,13 +139,14 @@ func (l *retryLog) recordSuccess(req *request, res response) int {
 }
 
 // confirmWrite sends a confirmation to e, if the first attempt at req needs one after e has responded with res.
-func (c *Client) confirmWrite(ctx context.Context, e *endpoint, req request, res response, log *retryLog) {
-	number := log.recordSuccess(&req, res)
+func (c *Client) confirmWrite(ctx context.Context, e *endpoint, first *request, res response, log *retryLog) {
+	number := log.recordSuccess(first, res)
 	if number == 0 {
 		return
 	}
-	req.header, req.retries = req.header.Clone(), log
-	req.header.Set(headerAttempt, strconv.Itoa(number))
-	req.flight = c.startFlight(e, &req, &attemptLog{})
+	req := first.clone()
+	req.retries = log
+	req.header.set(headerAttempt, strconv.Itoa(number))
+	req.flight = c.startFlight(e, req, &attemptLog{})
 	_, _ = c.tryEndpoint(ctx, e, req) // the log has the result
 }

@@ -41,7 +41,7 @@ func (c *Client) deleteValues(ctx context.Context, key kv.Key, w Write) (Written
 	if !w.needsContext() {
 		return c.sendWrite(ctx, c.newDeleteRequest(key, w))
 	}
-	readsFirst := w.readsBeforeDelete()
+	readsFirst := w.needsOwnRead()
 	if !readsFirst {
 		if done, err := c.deleteExisting(ctx, key, w); !isLeftToRead(err) {
 			return done, err
@@ -63,9 +63,9 @@ func (c *Client) deleteValues(ctx context.Context, key kv.Key, w Write) (Written
 	return c.sendWrite(ctx, c.newDeleteRequest(key, w))
 }
 
-// readsBeforeDelete reports whether the options need a separate read. A node checks a condition on a
+// needsOwnRead reports whether the options need a separate read. A node checks a condition on a
 // majority, whatever R says, and below a majority only a context is sure to remove what a read can see.
-func (w Write) readsBeforeDelete() bool {
+func (w Write) needsOwnRead() bool {
 	return w.R != "" || w.Sloppy || w.IfNoneMatch != "" || (w.W != "" && w.W != "quorum" && w.W != "all")
 }
 
@@ -78,7 +78,7 @@ func (c *Client) deleteExisting(ctx context.Context, key kv.Key, w Write) (Writt
 		return c.sendWrite(ctx, req)
 	}
 	req.hasFallback = true
-	req.header.Set("If-Match", "*")
+	req.header.set("If-Match", "*")
 	done, err := c.sendWrite(ctx, req)
 	refused, ok := errors.AsType[*Error](err)
 	if !ok || CodeOf(err) != kv.CodePrecondition || refused.Outcome != kv.Unknown {
@@ -88,11 +88,8 @@ func (c *Client) deleteExisting(ctx context.Context, key kv.Key, w Write) (Writt
 	// An unconditional delete under the same ID prevents that.
 	w.WriteID = refused.WriteID
 	done, err = c.sendWrite(ctx, c.newDeleteRequest(key, w))
-	if failed, ok := errors.AsType[*Error](err); ok && CodeOf(err) != kv.CodePrecondition {
-		failed.Outcome = kv.Unknown
-		if nodeErr := kvError(err); nodeErr != nil {
-			nodeErr.Outcome = kv.Unknown
-		}
+	if CodeOf(err) != kv.CodePrecondition {
+		markOutcomeUnknown(err)
 	}
 	return done, err
 }

@@ -186,11 +186,10 @@ func proxyFor(r *http.Request) (*url.URL, error) {
 // verifyIdentity asks the server at the other end of conn for its identity, and returns an error unless it is
 // n.
 func (n node) verifyIdentity(ctx context.Context, conn net.Conn, token *bearer.Token) error {
-	giveUp := func() { _ = conn.SetDeadline(time.Unix(1, 0)) }
 	if err := conn.SetDeadline(time.Now().Add(rosterTimeout)); err != nil {
 		return err
 	}
-	stop := context.AfterFunc(ctx, giveUp)
+	stop := context.AfterFunc(ctx, func() { interruptConn(conn) })
 	defer stop()
 	found, err := requestRoster(ctx, conn, n.host, token)
 	switch {
@@ -222,7 +221,7 @@ func requestRoster(ctx context.Context, conn net.Conn, host string, token *beare
 	if err != nil {
 		return roster{}, err
 	}
-	r.Header = rosterHeader()
+	r.Header = rosterHeader().toHTTP()
 	if safeForToken(conn) {
 		token.AddHeader(r.Header)
 	}
@@ -239,5 +238,5 @@ func requestRoster(ctx context.Context, conn net.Conn, host string, token *beare
 	if err == nil && (resp.Close || in.Buffered() > 0) {
 		err = errors.New("the server does not keep the connection usable after one response")
 	}
-	return parseRoster(response{header: resp.Header, body: body}), err
+	return parseRoster(response{header: newHeader(resp.Header), body: body}), err
 }

@@ -200,7 +200,7 @@ func TestReusedAddress(t *testing.T) {
 			c := newTestClient(t, cfg, given)
 			e := node{cluster: "c", name: "n1", host: s.Listener.Addr().String()}.toEndpoint(scheme)
 			req := request{method: http.MethodPut, timeout: 10 * time.Second}
-			_, err := c.sendWithTimeout(t.Context(), e, req)
+			_, err := c.sendWithTimeout(t.Context(), e, &req)
 			if served := requests.Load() == 1; served != tt.served || served != (err == nil) || !served && !isDialError(err) {
 				t.Errorf("%d requests arrived, %v", requests.Load(), err)
 			}
@@ -227,7 +227,7 @@ func TestToken(t *testing.T) {
 		}
 		c.http.CloseIdleConnections() // force a new connection, which triggers an identity check
 		learnt := node{cluster: "c", name: "n", host: s.Listener.Addr().String()}.toEndpoint(schemePlain)
-		if _, err := c.sendWithTimeout(t.Context(), learnt, request{method: http.MethodGet, timeout: time.Minute}); err == nil {
+		if _, err := c.sendWithTimeout(t.Context(), learnt, &request{method: http.MethodGet, timeout: time.Minute}); err == nil {
 			t.Fatal("an unidentified server was accepted as a node")
 		}
 		mu.Lock()

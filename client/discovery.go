@@ -216,7 +216,7 @@ func (c *Client) fetchRoster(ctx context.Context, e *endpoint) (response, error)
 	ctx, cancel := context.WithTimeout(e.withExpectedNode(ctx), rosterTimeout)
 	defer cancel()
 	u := &url.URL{Scheme: e.base.Scheme, Host: e.base.Host, Path: e.base.Path + rosterPath}
-	return c.roundTrip(ctx, u, request{method: http.MethodGet, header: rosterHeader()})
+	return c.roundTrip(ctx, u, &request{method: http.MethodGet, header: rosterHeader()})
 }
 
 // rosterPath is the URL path at which a node serves its member list.
@@ -280,4 +280,4 @@ func (n node) toEndpoint(scheme string) *endpoint {
 }
 
 // rosterHeader returns the headers that request a minimal member list.
-func rosterHeader() http.Header { return http.Header{"Prefer": {"return=minimal"}} }
+func rosterHeader() header { return header{{"Prefer", "return=minimal"}} }

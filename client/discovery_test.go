@@ -279,7 +279,7 @@ func TestRoster(t *testing.T) {
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			r := parseRoster(response{header: http.Header{"Content-Type": {tt.kind}}, body: []byte(tt.body)})
+			r := parseRoster(response{header: header{{"Content-Type", tt.kind}}, body: []byte(tt.body)})
 			if got := r.listMembers(false); !slices.Equal(got, tt.members) {
 				t.Errorf("members %v, want %v", got, tt.members)
 			}

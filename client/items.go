@@ -35,6 +35,7 @@ type Changed struct {
 
 // The first segment of the URL path for each data type, and for requests about a key's expiry time.
 const (
+	kindValue   = "kv"
 	kindCounter = "counter"
 	kindSet     = "set"
 	kindHash    = "hash"
@@ -77,7 +78,7 @@ func (c *Client) sendChange(ctx context.Context, kind, op string, key Key, body 
 	if err != nil {
 		return &Error{Op: kind + " " + op, Key: key, Outcome: kv.NotApplied, Err: err}
 	}
-	req.header.Set("Content-Type", typeJSON)
+	req.header.set("Content-Type", typeJSON)
 	return c.doTypedRequest(ctx, kind, req, into)
 }
 

@@ -29,6 +29,7 @@ type endpoint struct {
 	suspect  time.Time // after a failure, other endpoints are preferred until this time
 	busy     time.Time // the node has asked, with Retry-After, for no requests until this time
 	silence  silence
+	sharing  sharing
 
 	keepsPathsUntil atomic.Int64 // until this time in Unix nanoseconds, paths are trusted to reach the node unchanged
 }

@@ -28,7 +28,7 @@ func (p progressReader) Read(b []byte) (int, error) {
 }
 
 // trackProgress makes the request's time limit follow the progress of a body, unless that is known to be small.
-func (r request) trackProgress(body io.ReadCloser, length int64, f *flight) io.ReadCloser {
+func (r *request) trackProgress(body io.ReadCloser, length int64, f *flight) io.ReadCloser {
 	if r.timer == nil || (length >= 0 && length <= largeBody) {
 		return body
 	}
@@ -37,6 +37,6 @@ func (r request) trackProgress(body io.ReadCloser, length int64, f *flight) io.R
 
 // estimateUploadTime returns the extra time for a retry. The first attempt may have timed out while its body was leaving the
 // network's buffers, where its progress is invisible.
-func (r request) estimateUploadTime() time.Duration {
+func (r *request) estimateUploadTime() time.Duration {
 	return min(writeIDLifetime, time.Duration(len(r.body)/minUploadRate)*time.Second)
 }

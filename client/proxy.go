@@ -31,7 +31,7 @@ func parsePrefixedEndpoint(s string) (*url.URL, error) {
 }
 
 // hasFragilePath reports whether a proxy that decodes and normalizes paths would send the request to another key.
-func (r request) hasFragilePath() bool {
+func (r *request) hasFragilePath() bool {
 	if r.key.Bucket == "." || r.key.Bucket == ".." {
 		return true
 	}
@@ -51,12 +51,13 @@ func (e unsentError) Unwrap() error { return e.error }
 
 // sendIfPathIsKept sends req, unless a proxy at e would change its key. The probes lead to no route, except through a proxy that
 // resolves dot segments or merges slashes. nginx does both, even to percent-encoded paths, if its proxy_pass has a path.
-func (c *Client) sendIfPathIsKept(ctx context.Context, e *endpoint, req request) (response, error) {
+func (c *Client) sendIfPathIsKept(ctx context.Context, e *endpoint, req *request) (response, error) {
 	if !req.hasFragilePath() || c.cfg.Now().UnixNano() < e.keepsPathsUntil.Load() {
 		return c.sendWithTrace(ctx, e, req)
 	}
+	ctx = req.backup.arm(ctx)
 	for _, path := range []string{"/x%2F..%2Flivez", "/%2Flivez"} {
-		res, err := c.sendWithTimeout(ctx, e, request{
+		res, err := c.sendWithTimeout(ctx, e, &request{
 			method: http.MethodGet, path: strings.ReplaceAll(path, "%2F", "/"), rawPath: path, timeout: attemptTimeout(0),
 		})
 		switch err = findFailure(res, err); {
@@ -76,7 +77,7 @@ func (c *Client) sendIfPathIsKept(ctx context.Context, e *endpoint, req request)
 
 // checkOrigin returns an error if the response would pass for a value, a missing key or a successful write, but cannot have come
 // from a node.
-func (a response) checkOrigin(req request) *kv.Error {
+func (a response) checkOrigin(req *request) *kv.Error {
 	if !a.isForeign(req) {
 		return nil
 	}
@@ -87,9 +88,9 @@ func (a response) checkOrigin(req request) *kv.Error {
 	return e
 }
 
-func (a response) isForeign(req request) bool {
+func (a response) isForeign(req *request) bool {
 	switch {
-	case a.header[headerContext] != nil, a.header[headerChecksum] != nil:
+	case a.header.has(headerContext), a.header.has(headerChecksum):
 		return false
 	case a.status == http.StatusNotFound:
 		return !a.isJSON() || (len(a.body) > 0 && !hasErrorCode(a.body))
@@ -128,4 +129,4 @@ func hasAnyField(body []byte, names ...string) bool {
 }
 
 // strongETag returns the ETag without the mark of a weak one, which a compressing proxy adds, and which never satisfies If-Match.
-func (a response) strongETag() string { return strings.TrimPrefix(a.header.Get("ETag"), "W/") }
+func (a response) strongETag() string { return strings.TrimPrefix(a.header.get("ETag"), "W/") }

@@ -1,12 +1,10 @@
 package client
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"net/http"
 	"net/url"
@@ -14,7 +12,6 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode"
 
 	"github.com/starling-kv/starling/kv"
 )
@@ -26,10 +23,6 @@ const (
 	maxWait       = 2 * time.Second
 	maxRetryAfter = 30 * time.Second
 )
-
-// maxResponseBytes limits the size of a response body. It is far above the encoded size of the largest
-// object.
-const maxResponseBytes = 64 << 20
 
 // apiPrefix starts the path of every request.
 const apiPrefix = "/v1"
@@ -43,7 +36,7 @@ type request struct {
 	path        string // URL path after apiPrefix, for a request that does not address a key
 	rawPath     string // the encoded form of path, if it is not the default one
 	query       url.Values
-	header      http.Header
+	header      header
 	body        []byte
 	timeout     time.Duration // time limit for one attempt
 	writeID     kv.WriteID    // identifies a write across its retries; zero in a read, and until it is generated
@@ -52,24 +45,25 @@ type request struct {
 	hasFallback bool          // whether the caller has another way if the condition fails or too few replicas reply
 	timer       *time.Timer   // ends the current attempt
 	flight      *flight       // the current attempt, if the rules for silent nodes apply to it
+	backup      *backup       // set if other attempts may start beside the current one
 	retries     *retryLog     // set in the attempts that start before the result of a first attempt has been reported
 
 	// encodeBody is set if the write ID goes into the body instead of a header.
 	encodeBody func(kv.WriteID) ([]byte, error)
 }
 
-func (r request) validate() error {
+func (r *request) validate() error {
 	if r.path != "" {
 		return nil
 	}
-	return errors.Join(r.key.Validate(), validateHeader(r.header))
+	return errors.Join(r.key.Validate(), r.header.validate())
 }
 
 // targetURL returns the URL of the request at the endpoint base.
-func (r request) targetURL(base *url.URL) *url.URL {
+func (r *request) targetURL(base *url.URL) *url.URL {
 	query := r.query.Encode()
 	if r.path == "" {
-		return keyURL(base, cmp.Or(r.kind, "kv"), r.key, query)
+		return keyURL(base, cmp.Or(r.kind, kindValue), r.key, query)
 	}
 	u := *base
 	u.Path, u.RawQuery = base.Path+apiPrefix+r.path, query
@@ -79,10 +73,17 @@ func (r request) targetURL(base *url.URL) *url.URL {
 	return &u
 }
 
-func (r request) isWrite() bool { return r.hasOwnID || !r.writeID.IsZero() }
+// clone returns a copy of r for attempts that run beside the current one.
+func (r *request) clone() *request {
+	c := *r
+	c.header, c.backup = slices.Clone(r.header), nil
+	return &c
+}
+
+func (r *request) isWrite() bool { return r.hasOwnID || !r.writeID.IsZero() }
 
 // isFirstAttempt reports whether the current attempt tells the node that it repeats nothing.
-func (r request) isFirstAttempt() bool { return r.header.Get(headerAttempt) == "1" }
+func (r *request) isFirstAttempt() bool { return r.header.get(headerAttempt) == "1" }
 
 // attemptLog records the failed attempts of one request.
 type attemptLog struct {
@@ -110,7 +111,7 @@ func (r *attemptLog) sumOutcome() kv.Outcome {
 }
 
 // allowsFallback reports whether the caller should take its other way now, which more attempts would only delay.
-func (r *attemptLog) allowsFallback(req request) bool {
+func (r *attemptLog) allowsFallback(req *request) bool {
 	return req.hasFallback && isShortfall(r.last) && r.sumOutcome() == kv.NotApplied
 }
 
@@ -123,23 +124,24 @@ func (r *attemptLog) clone() attemptLog {
 // do sends req until an attempt succeeds, an error is not retryable, the attempts are used up, or ctx is
 // done.
 func (c *Client) do(ctx context.Context, req request) (response, error) {
-	run := attemptLog{tried: visits{}, needsNewID: req.hasOwnID}
+	run := attemptLog{needsNewID: req.hasOwnID}
 	if err := req.validate(); err != nil {
-		return response{}, run.toError(req, err)
+		return response{}, run.toError(&req, err)
 	}
 	req.pinSessionToken(ctx)
-	return c.makeAttempts(ctx, req, &run)
+	return c.makeAttempts(ctx, &req, &run)
 }
 
 // makeAttempts makes the attempts at req that follow those in run.
-func (c *Client) makeAttempts(ctx context.Context, req request, run *attemptLog) (response, error) {
+func (c *Client) makeAttempts(ctx context.Context, req *request, run *attemptLog) (response, error) {
 	for {
-		c.probeSilentEndpoints()
-		e, wait := c.pool.pick(c.cfg.Now(), run.tried)
+		now := c.cfg.Now()
+		c.probeSilentEndpoints(now)
+		e, wait := c.pool.pick(now, run.tried)
 		if err := c.sleep(ctx, max(wait, c.backoffDelay(run))); err != nil {
 			return response{}, run.toError(req, run.abortError(err))
 		}
-		r, isFinal := c.makeAttempt(ctx, e, &req, run)
+		r, isFinal := c.makeAttempt(ctx, e, req, run)
 		res, err := r.res, r.err
 		if isFinal {
 			return res, err
@@ -154,7 +156,7 @@ func (c *Client) makeAttempts(ctx context.Context, req request, run *attemptLog)
 		}
 		mayRetry := run.needsNewID || (isRetryable(req.isWrite(), res.status, err) && !run.allowsFallback(req))
 		if ctx.Err() != nil || run.attempts >= c.cfg.Attempts || !mayRetry {
-			if res, err = c.explainHeadFailure(ctx, e, req, err); err != nil {
+			if res, err = c.explainHeadFailure(ctx, e, *req, err); err != nil {
 				return response{status: r.res.status}, run.toError(req, err)
 			}
 			return res, nil
@@ -172,14 +174,14 @@ func (c *Client) makeAttempt(ctx context.Context, e *endpoint, req *request, run
 		run.needsNewID, run.sent = false, 0
 	}
 	if req.sendAttempt {
-		req.header.Set(headerAttempt, strconv.Itoa(run.sent+1))
+		req.header.set(headerAttempt, strconv.Itoa(run.sent+1))
 	}
 	attempt := *req
 	attempt.flight = c.startFlight(e, req, run)
 	if run.attempts > 0 {
 		attempt.timeout += req.estimateUploadTime()
 	}
-	return c.tryWithBackup(ctx, e, attempt, run)
+	return c.tryWithBackup(ctx, e, &attempt, run)
 }
 
 // explainHeadFailure repeats a failed HEAD as a GET at e, because a HEAD response has no body that could
@@ -195,7 +197,7 @@ func (c *Client) explainHeadFailure(ctx context.Context, e *endpoint, req reques
 		return response{}, failed
 	}
 	req.method = http.MethodGet
-	res, err := c.tryEndpoint(ctx, e, req)
+	res, err := c.tryEndpoint(ctx, e, &req)
 	if err != nil && kvError(err) == nil {
 		err = failed
 	}
@@ -203,32 +205,33 @@ func (c *Client) explainHeadFailure(ctx context.Context, e *endpoint, req reques
 }
 
 // tryEndpoint sends req to e once, and records the attempt in req.retries if that is set.
-func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req request) (response, error) {
+func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req *request) (response, error) {
 	if req.retries == nil {
 		return c.sendAndUpdateHealth(ctx, e, req)
 	}
-	return req.retries.track(&req, func() (response, error) { return c.sendAndUpdateHealth(ctx, e, req) })
+	return req.retries.track(req, func() (response, error) { return c.sendAndUpdateHealth(ctx, e, req) })
 }
 
 // sendAndUpdateHealth sends req to e once, and updates the health of e from the result.
-func (c *Client) sendAndUpdateHealth(ctx context.Context, e *endpoint, req request) (response, error) {
+func (c *Client) sendAndUpdateHealth(ctx context.Context, e *endpoint, req *request) (response, error) {
 	res, err := c.sendIfPathIsKept(ctx, e, req)
 	if err != nil {
-		return response{status: res.status}, c.noteUnreachable(ctx, e, err)
+		return response{status: res.status}, c.noteUnreachable(req.backup.findContext(ctx), e, err)
 	}
-	req.flight.noteResponse(res.status)
+	now := c.cfg.Now()
+	req.flight.noteResponse(res.status, now)
 	failure := cmp.Or(res.refusal, res.checkOrigin(req), res.toError())
 	if failure == nil {
-		c.pool.markResponded(e, c.cfg.Now(), 0)
+		c.pool.markResponded(e, now, 0)
 		return res, nil
 	}
 	switch {
 	// After a failed key listing, or an error about one key, the node can still serve other requests.
 	case req.op == opList, failure.Code != kv.CodeOverloaded && failure.Code != kv.CodeNotReady:
-		c.pool.markResponded(e, c.cfg.Now(), 0)
+		c.pool.markResponded(e, now, 0)
 	case failure.Code == kv.CodeOverloaded:
-		c.pool.markResponded(e, c.cfg.Now(), failure.RetryAfter)
-	case c.pool.markNotReady(e, c.cfg.Now(), failure.RetryAfter): // the node has just stopped serving requests, so look for a replacement
+		c.pool.markResponded(e, now, failure.RetryAfter)
+	case c.pool.markNotReady(e, now, failure.RetryAfter): // the node has just stopped serving requests, so look for a replacement
 		c.onEndpointDown()
 	}
 	return res, failure
@@ -242,58 +245,13 @@ func (c *Client) noteUnreachable(ctx context.Context, e *endpoint, err error) er
 	return e.annotate(err)
 }
 
-// sendWithTimeout sends req to e and reads the whole response. It fails if there is no progress within the time limit.
-func (c *Client) sendWithTimeout(ctx context.Context, e *endpoint, req request) (response, error) {
-	limited, cancel := context.WithCancelCause(e.withExpectedNode(ctx))
-	defer cancel(nil)
-	limit := req.timeout
-	req.timer = time.AfterFunc(limit, func() { cancel(fmt.Errorf("no response within %s: %w", limit, context.DeadlineExceeded)) })
-	defer req.timer.Stop()
-	began := time.Now()
-	res, err := c.roundTrip(limited, req.targetURL(e.base), req)
-	if err == nil {
-		c.clock.Observe(e.base.Host, res.header.Get("Date"), time.Since(began))
-	}
-	if wrapped, ok := errors.AsType[*url.Error](err); ok { // unwrap the url.Error, because its text repeats the method and the URL
-		err = wrapped.Err
-	}
-	if err != nil && limited.Err() != nil {
-		err = context.Cause(limited)
-		// The attempt timed out, so the machine may be dead. Close idle connections so that a retry cannot
-		// reuse one to that machine.
-		if ctx.Err() == nil {
-			c.http.CloseIdleConnections()
-		}
-	}
-	return res, err
-}
-
-func (c *Client) roundTrip(ctx context.Context, u *url.URL, req request) (response, error) {
-	hr, err := http.NewRequestWithContext(ctx, req.method, u.Scheme+"://"+u.Host, bytes.NewReader(req.body))
-	if err != nil {
-		return response{}, err
-	}
-	hr.URL, hr.Header, hr.Body = u, req.header.Clone(), req.trackProgress(hr.Body, hr.ContentLength, nil)
-	if hr.Header == nil {
-		hr.Header = http.Header{}
-	}
-	resp, err := c.sendInSession(hr)
-	if err != nil {
-		return response{}, err
-	}
-	defer resp.Body.Close() //nolint:errcheck // the body is fully read or abandoned
-	body, err := io.ReadAll(io.LimitReader(req.trackProgress(resp.Body, resp.ContentLength, req.flight), maxResponseBytes+1))
-	if err == nil && len(body) > maxResponseBytes {
-		err = fmt.Errorf("the response is longer than %d bytes", maxResponseBytes)
-	}
-	return response{status: resp.StatusCode, header: resp.Header, length: resp.ContentLength, body: body}, err
-}
-
 // backoffDelay returns the delay before the next attempt. There is none before the first attempt, and none
 // after a failed dial or a silent node if a healthy endpoint is still untried.
 func (c *Client) backoffDelay(run *attemptLog) time.Duration {
-	isUnreached := isDialError(run.last) || errors.Is(run.last, errSilent)
-	if run.attempts == 0 || isUnreached && c.pool.hasUntried(c.cfg.Now(), run.tried, nil) {
+	if run.attempts == 0 {
+		return 0
+	}
+	if isUnreached := isDialError(run.last) || errors.Is(run.last, errSilent); isUnreached && c.pool.hasUntried(c.cfg.Now(), run.tried, nil) {
 		return 0
 	}
 	return c.addJitter(min(maxWait, firstWait<<min(run.attempts-1, 10)))
@@ -307,11 +265,11 @@ func (c *Client) addJitter(wait time.Duration) time.Duration {
 // sleep waits for the given duration or until ctx is done. It returns an error immediately if the deadline of
 // ctx would pass first.
 func (c *Client) sleep(ctx context.Context, wait time.Duration) error {
-	if deadline, ok := ctx.Deadline(); ok && wait > 0 && time.Until(deadline) < wait {
-		return context.DeadlineExceeded
-	}
 	if wait <= 0 {
 		return ctx.Err()
+	}
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < wait {
+		return context.DeadlineExceeded
 	}
 	timer := time.NewTimer(wait)
 	defer timer.Stop()
@@ -325,7 +283,7 @@ func (c *Client) sleep(ctx context.Context, wait time.Duration) error {
 
 // recordFailure records a failed attempt. Once any attempt at a write may have been applied, the outcome
 // stays unknown, unless a node reports a final refusal.
-func (r *attemptLog) recordFailure(req request, e *endpoint, status int, err error, now time.Time) {
+func (r *attemptLog) recordFailure(req *request, e *endpoint, status int, err error, now time.Time) {
 	r.attempts++
 	if !isDialError(err) {
 		r.sent++
@@ -333,6 +291,9 @@ func (r *attemptLog) recordFailure(req request, e *endpoint, status int, err err
 	v := visit{count: r.tried[e].count + 1}
 	if nodeErr := kvError(err); nodeErr != nil && req.op != opList {
 		v.notBefore = now.Add(nodeErr.RetryAfter)
+	}
+	if r.tried == nil {
+		r.tried = visits{}
 	}
 	r.tried[e] = v
 	r.last, r.endpoint = err, e.base.String()
@@ -366,7 +327,7 @@ func (r *attemptLog) abortError(err error) error {
 	return fmt.Errorf("%w; no time for another attempt: %w", r.last, err)
 }
 
-func (r *attemptLog) toError(req request, err error) error {
+func (r *attemptLog) toError(req *request, err error) error {
 	if req.isWrite() && r.outcome == "" {
 		r.outcome = kv.NotApplied
 	}
@@ -380,18 +341,6 @@ func (r *attemptLog) toError(req request, err error) error {
 // characters of RFC 3986. If a segment is empty, "." or "..", a proxy might normalize it away, so Escape then
 // encodes dots and slashes too.
 func Escape(name string) string { return kv.EscapeName(name) }
-
-func isUnreserved(c byte) bool {
-	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '-' || c == '_' || c == '~'
-}
-
-// fieldMarks are the characters other than letters and digits that header names may contain (RFC 9110,
-// section 5.6.2).
-const fieldMarks = "!#$%&'*+-.^_`|~"
-
-func notToken(r rune) bool {
-	return r > unicode.MaxASCII || !isUnreserved(byte(r)) && !strings.ContainsRune(fieldMarks, r)
-}
 
 // keyURL returns the URL for the data of the given kind under key, at the endpoint base. It sets Path and
 // RawPath consistently, so that net/http sends RawPath unchanged.
@@ -419,18 +368,4 @@ func ParseEndpoint(s string) (*url.URL, error) {
 		return nil, fmt.Errorf("endpoint %q: remove the path, query or user name, and write only host:port or http://host:port", s)
 	}
 	return &url.URL{Scheme: u.Scheme, Host: u.Host}, nil
-}
-
-// validateHeader returns an error if h has a name or value that HTTP cannot carry, so that the request fails
-// before any attempt.
-func validateHeader(h http.Header) error {
-	for _, name := range slices.Sorted(maps.Keys(h)) {
-		if strings.ContainsFunc(name, notToken) {
-			return fmt.Errorf("header field %q: use letters, digits and %s in names", name, fieldMarks)
-		}
-		if strings.ContainsFunc(h.Get(name), func(r rune) bool { return r < ' ' || r == 0x7f }) {
-			return fmt.Errorf("header field %s: %q holds control characters, which HTTP cannot carry: encode it", name, h.Get(name))
-		}
-	}
-	return nil
 }

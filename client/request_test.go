@@ -518,7 +518,7 @@ func FuzzResponse(f *testing.F) {
 		} {
 			h.Set(name, value)
 		}
-		a := response{status: status, header: h, length: int64(len(body)), body: body}
+		a := response{status: status, header: newHeader(h), length: int64(len(body)), body: body}
 		if e := a.toError(); e != nil {
 			if e.Code == "" || e.Message == "" && !a.isJSON() || e.RetryAfter < 0 || e.RetryAfter > time.Minute {
 				t.Fatalf("failure %+v", e)

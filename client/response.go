@@ -30,7 +30,7 @@ const typeJSON = "application/json"
 // response is an HTTP response whose body has been read completely.
 type response struct {
 	status int
-	header http.Header
+	header header
 	length int64 // the declared Content-Length, or -1 if there was none
 	body   []byte
 	// inDoubt says that an earlier attempt at the request may have been applied.
@@ -48,15 +48,15 @@ func (a response) toError() *kv.Error {
 	if !a.isJSON() || json.Unmarshal(a.body, e) != nil || e.Code == "" {
 		e = &kv.Error{Code: codeOf(a.status), Message: a.errorText()}
 	}
-	e.Context = a.header.Get(headerContext)
-	if s, err := strconv.Atoi(a.header.Get("Retry-After")); err == nil && s > 0 {
+	e.Context = a.header.get(headerContext)
+	if s, err := strconv.Atoi(a.header.get("Retry-After")); err == nil && s > 0 {
 		e.RetryAfter = time.Duration(min(s, int(maxRetryAfter/time.Second))) * time.Second
 	}
 	return e
 }
 
 func (a response) isJSON() bool {
-	t, _, err := mime.ParseMediaType(a.header.Get("Content-Type"))
+	t, _, err := mime.ParseMediaType(a.header.get("Content-Type"))
 	return err == nil && t == typeJSON
 }
 
@@ -100,12 +100,12 @@ func codeOf(status int) kv.Code {
 
 // parseObject parses the response to a GET.
 func (a response) parseObject() (Object, error) {
-	o := Object{Context: a.header.Get(headerContext), ETag: a.strongETag()}
+	o := Object{Context: a.header.get(headerContext), ETag: a.strongETag()}
 	if a.status != http.StatusMultipleChoices {
 		o.Siblings = []Sibling{{
-			Value:    Value{Data: a.body, ContentType: a.header.Get("Content-Type"), Meta: a.parseMeta()},
-			Checksum: a.header.Get(headerChecksum),
-			Modified: a.modifiedTime(), Expires: a.expiryTime(), ContentEncoding: a.header.Get("Content-Encoding"),
+			Value:    Value{Data: a.body, ContentType: a.header.get("Content-Type"), Meta: a.parseMeta()},
+			Checksum: a.header.get(headerChecksum),
+			Modified: a.modifiedTime(), Expires: a.expiryTime(), ContentEncoding: a.header.get("Content-Encoding"),
 		}}
 		return o, nil
 	}
@@ -164,30 +164,30 @@ func (s *siblingJSON) toSibling(data []byte) Sibling {
 
 // parseSummary parses the response to a HEAD.
 func (a response) parseSummary() Summary {
-	s := Summary{Siblings: a.siblingCount(1), Context: a.header.Get(headerContext), ETag: a.strongETag()}
+	s := Summary{Siblings: a.siblingCount(1), Context: a.header.get(headerContext), ETag: a.strongETag()}
 	if a.status != http.StatusMultipleChoices {
-		s.Length, s.ContentType, s.Meta = a.length, a.header.Get("Content-Type"), a.parseMeta()
-		s.Checksum, s.Modified, s.Expires = a.header.Get(headerChecksum), a.modifiedTime(), a.expiryTime()
+		s.Length, s.ContentType, s.Meta = a.length, a.header.get("Content-Type"), a.parseMeta()
+		s.Checksum, s.Modified, s.Expires = a.header.get(headerChecksum), a.modifiedTime(), a.expiryTime()
 	}
 	return s
 }
 
 // parseWritten parses the response to a PUT or DELETE.
-func (a response) parseWritten(req request) Written {
+func (a response) parseWritten(method string) Written {
 	fallback := 1
-	if req.method == http.MethodDelete {
+	if method == http.MethodDelete {
 		fallback = 0
 	}
 	return Written{
-		Context: a.header.Get(headerContext), Siblings: a.siblingCount(fallback), WriteID: a.writeID, ETag: a.strongETag(),
-		Holds: a.header.Get(headerHolds),
+		Context: a.header.get(headerContext), Siblings: a.siblingCount(fallback), WriteID: a.writeID, ETag: a.strongETag(),
+		Holds: a.header.get(headerHolds),
 	}
 }
 
 // siblingCount returns the number of siblings from the response's header, or fallback if the header is
 // missing.
 func (a response) siblingCount(fallback int) int {
-	if k, err := strconv.Atoi(a.header.Get(headerSiblings)); err == nil && k >= 0 {
+	if k, err := strconv.Atoi(a.header.get(headerSiblings)); err == nil && k >= 0 {
 		return k
 	}
 	return fallback
@@ -195,20 +195,24 @@ func (a response) siblingCount(fallback int) int {
 
 func (a response) parseMeta() map[string]string {
 	var meta map[string]string
-	for name, values := range a.header {
-		if !strings.HasPrefix(name, headerMeta) {
+	for _, f := range a.header {
+		if len(f.name) < len(headerMeta) || !strings.EqualFold(f.name[:len(headerMeta)], headerMeta) {
 			continue
 		}
 		if meta == nil {
 			meta = map[string]string{}
 		}
-		meta[strings.ToLower(name[len(headerMeta):])] = strings.Join(values, ", ")
+		name := strings.ToLower(f.name[len(headerMeta):])
+		if earlier, isRepeated := meta[name]; isRepeated {
+			f.value = earlier + ", " + f.value
+		}
+		meta[name] = f.value
 	}
 	return meta
 }
 
 func (a response) modifiedTime() time.Time {
-	t, err := http.ParseTime(a.header.Get("Last-Modified"))
+	t, err := http.ParseTime(a.header.get("Last-Modified"))
 	if err != nil {
 		return time.Time{}
 	}
@@ -216,7 +220,11 @@ func (a response) modifiedTime() time.Time {
 }
 
 func (a response) expiryTime() time.Time {
-	t, err := time.Parse(time.RFC3339, a.header.Get(headerExpires))
+	text := a.header.get(headerExpires)
+	if text == "" {
+		return time.Time{}
+	}
+	t, err := time.Parse(time.RFC3339, text)
 	if err != nil {
 		return time.Time{}
 	}

@@ -3,7 +3,7 @@ package client
 import (
 	"cmp"
 	"context"
-	"net/http"
+	"slices"
 	"sync"
 )
 
@@ -81,27 +81,36 @@ func (s *Session) attachTo(ctx context.Context) context.Context {
 	return context.WithValue(ctx, sessionKey{}, s)
 }
 
+// findSession returns the session of ctx, or nil.
+func findSession(ctx context.Context) *Session {
+	s, _ := ctx.Value(sessionKey{}).(*Session)
+	return s
+}
+
 // pinSessionToken makes all attempts of a write send the same token. A newer one may cover data that is newer than the write ID,
 // and fail the retry.
-func (r request) pinSessionToken(ctx context.Context) {
-	if s, ok := ctx.Value(sessionKey{}).(*Session); ok && r.isWrite() {
-		r.header.Set(headerSession, s.Token())
+func (r *request) pinSessionToken(ctx context.Context) {
+	if s := findSession(ctx); s != nil && r.isWrite() {
+		r.header.set(headerSession, s.Token())
 	}
 }
 
-// sendInSession sends an HTTP request in the session of its context, if there is one.
-func (c *Client) sendInSession(req *http.Request) (*http.Response, error) {
-	s, ok := req.Context().Value(sessionKey{}).(*Session)
-	if !ok {
-		return c.token.Do(c.http.Do, req)
+// addToken returns req with the session's current token, unless it has a token already or s is nil.
+func (s *Session) addToken(req *request) *request {
+	if s == nil || req.header.has(headerSession) {
+		return req
 	}
-	req.Header.Set(headerSession, cmp.Or(req.Header.Get(headerSession), s.Token()))
-	resp, err := c.token.Do(c.http.Do, req)
-	if err != nil {
-		return nil, err
+	own := *req
+	own.header = append(slices.Clip(req.header), field{headerSession, s.Token()})
+	return &own
+}
+
+// advanceToken takes over the token of a response, unless s is nil.
+func (s *Session) advanceToken(res response) {
+	if s == nil {
+		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.token = max(s.token, resp.Header.Get(headerSession)) // concurrent requests may finish in any order
-	return resp, nil
+	s.token = max(s.token, res.header.get(headerSession)) // concurrent requests may finish in any order
 }

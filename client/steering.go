@@ -36,7 +36,7 @@ type requestKind struct{ isWrite, isBulk bool }
 
 // classify returns the kind of r. It reports false for a watch, which waits on purpose, and for a change of settings, which has no
 // write ID to make an early retry safe.
-func (r request) classify() (kind requestKind, ok bool) {
+func (r *request) classify() (kind requestKind, ok bool) {
 	isRead := r.method == http.MethodGet || r.method == http.MethodHead || r.path == batchPath || r.path == derivePath
 	kind = requestKind{isWrite: r.isWrite(), isBulk: r.path == batchPath || r.op == opList || len(r.body) > largeBody}
 	return kind, r.op != opWatch && (isRead || kind.isWrite)
@@ -103,6 +103,14 @@ type flight struct {
 
 func (f *flight) computeRetryDelay() time.Duration { return max(minRetryDelay, 2*f.lateDelay) }
 
+// computeBackupDelay returns after which time the attempt may first get a backup.
+func (f *flight) computeBackupDelay() time.Duration {
+	if f.mayHedge {
+		return f.lateDelay
+	}
+	return f.computeRetryDelay()
+}
+
 // startFlight records that an attempt at req is about to go to e. Only a response that serves a request undoes that, so an attempt that
 // the caller cancels counts against e too.
 func (c *Client) startFlight(e *endpoint, req *request, run *attemptLog) *flight {
@@ -125,11 +133,10 @@ func (c *Client) startFlight(e *endpoint, req *request, run *attemptLog) *flight
 }
 
 // noteResponse records the status with which the attempt has ended.
-func (f *flight) noteResponse(status int) {
+func (f *flight) noteResponse(status int, now time.Time) {
 	if f == nil {
 		return
 	}
-	now := f.now()
 	f.pool.mu.Lock()
 	defer f.pool.mu.Unlock()
 	s := &f.endpoint.silence
@@ -189,52 +196,102 @@ func (r result) isConclusive(req *request) bool {
 	return !req.isWrite() && isRefused && r.res.status != http.StatusTooManyRequests
 }
 
+// backup holds the attempts that may start beside a first one, if its node stays silent. A nil backup allows none.
+//
+// Watching for silence takes contexts and a timer, so it begins only with [backup.arm]. A call on a shared connection puts that off until
+// it is late, and so most calls never need it.
+type backup struct {
+	client *Client
+	req    *request    // the first attempt
+	run    *attemptLog // the attempts before that one
+	*armedBackup
+}
+
+type armedBackup struct {
+	firstCtx, ctx context.Context // for the first attempt, and for those of the backup
+	endFirst, end context.CancelFunc
+	finish        func() // prevents the backup, or waits for it to end
+
+	retries retryLog
+	log     attemptLog
+	result  *result // nil unless the backup has run
+}
+
+// arm starts to watch the first attempt, unless it does so already. It returns the context under which that attempt must continue.
+func (b *backup) arm(ctx context.Context) context.Context {
+	if b == nil || b.armedBackup != nil {
+		return b.findContext(ctx)
+	}
+	b.armedBackup = new(armedBackup)
+	b.firstCtx, b.endFirst = context.WithCancel(ctx)
+	b.ctx, b.end = context.WithCancel(ctx)
+	b.retries.cancel = b.end
+	b.finish = b.client.runWhenSilent(b.req.flight, b.run.tried, b.makeAttempts)
+	return b.firstCtx
+}
+
+// findContext returns the context of the first attempt, which began under ctx.
+func (b *backup) findContext(ctx context.Context) context.Context {
+	if b == nil || b.armedBackup == nil {
+		return ctx
+	}
+	return b.firstCtx
+}
+
+// makeAttempts continues the request as if its first attempt had timed out.
+func (b *backup) makeAttempts(isHedge bool) {
+	c, req, e := b.client, b.req.clone(), b.req.flight.endpoint
+	if req.isFirstAttempt() {
+		req.retries = &b.retries
+	}
+	b.log = b.run.clone()
+	b.log.recordFailure(req, e, 0, errSilent, c.cfg.Now())
+	if !isHedge {
+		c.cfg.OnRetry(e.annotate(errSilent))
+	}
+	res, err := c.makeAttempts(b.ctx, req, &b.log)
+	if b.result = (&result{res, err}); b.result.isConclusive(req) || (req.hasFallback && CodeOf(err) == kv.CodePrecondition) {
+		b.endFirst()
+	}
+}
+
 // tryWithBackup sends req to e. If e stays silent, the request's remaining attempts start beside this one, as its backup. isFinal then
 // says that the result is that of the whole request.
 //
 // The first attempt stays open. After a short pause it may succeed where the retry is refused, or show that nothing was applied.
 // Its success counts only once no retry is in doubt: see confirm.go.
-func (c *Client) tryWithBackup(ctx context.Context, e *endpoint, req request, run *attemptLog) (r result, isFinal bool) {
-	if !c.mayBackUp(ctx, &req, run) {
-		r.res, r.err = c.tryEndpoint(ctx, e, req)
+func (c *Client) tryWithBackup(ctx context.Context, e *endpoint, req *request, run *attemptLog) (r result, isFinal bool) {
+	if c.mayBackUp(ctx, req, run) {
+		req.backup = &backup{client: c, req: req, run: run}
+	}
+	r.res, r.err = c.tryEndpoint(ctx, e, req)
+	b := req.backup
+	if b == nil || b.armedBackup == nil {
 		return r, false
 	}
-	firstCtx, endFirst := context.WithCancel(ctx)
-	defer endFirst()
-	backupCtx, endBackup := context.WithCancel(ctx)
-	defer endBackup()
-	var backup *result
-	var backupRun attemptLog
-	retries := retryLog{cancel: endBackup}
-	finish := c.runWhenSilent(req.flight, run.tried, func(isHedge bool) {
-		backupRun = run.clone()
-		backup = c.makeBackupAttempts(backupCtx, e, req, &backupRun, &retries, isHedge)
-		if backup.isConclusive(&req) || (req.hasFallback && CodeOf(backup.err) == kv.CodePrecondition) {
-			endFirst()
-		}
-	})
-	r.res, r.err = c.tryEndpoint(firstCtx, e, req)
-	isDecided := r.err == nil || r.isConclusive(&req)
+	defer b.endFirst()
+	defer b.end()
+	isDecided := r.err == nil || r.isConclusive(req)
 	awaitsRetries := r.err == nil && req.isFirstAttempt()
 	if awaitsRetries {
-		c.confirmWrite(backupCtx, e, req, r.res, &retries)
+		c.confirmWrite(b.ctx, e, req, r.res, &b.retries) //nolint:contextcheck // b.ctx derives from ctx
 	} else if isDecided {
-		endBackup()
+		b.end()
 	}
-	finish()
-	if awaitsRetries && !retries.isSettled { // the request continues as if the response had been lost
-		backups := len(retries.retries) - 1 // the confirmation does not count as an attempt
+	b.finish()
+	if awaitsRetries && !b.retries.isSettled { // the request continues as if the response had been lost
+		backups := len(b.retries.retries) - 1 // the confirmation does not count as an attempt
 		run.attempts, run.sent = run.attempts+backups, run.sent+backups
 		return result{err: cmp.Or(ctx.Err(), errUnconfirmed)}, false
 	}
-	if backup == nil || isDecided {
-		r.res.inDoubt = backup != nil && req.isWrite()
+	if b.result == nil || isDecided {
+		r.res.inDoubt = b.result != nil && req.isWrite()
 		return r, false
 	}
 	if req.isWrite() {
-		run.settleOverlap(r, backupRun.outcome, backup.err)
+		run.settleOverlap(r, b.log.outcome, b.result.err)
 	}
-	return *backup, true
+	return *b.result, true
 }
 
 // settleOverlap corrects the outcome in the error of a write's backup, after the attempt that was silent has failed too.
@@ -252,29 +309,11 @@ func (c *Client) mayBackUp(ctx context.Context, req *request, run *attemptLog) b
 	return req.flight != nil && run.attempts+1 < c.cfg.Attempts && len(req.body) <= largeBody && ctx.Value(traceKey{}) == nil
 }
 
-// makeBackupAttempts continues a request as if its attempt at e had timed out.
-func (c *Client) makeBackupAttempts(ctx context.Context, e *endpoint, req request, run *attemptLog, log *retryLog, isHedge bool) *result {
-	if req.isFirstAttempt() {
-		req.retries = log
-	}
-	req.header = req.header.Clone()
-	run.recordFailure(req, e, 0, errSilent, c.cfg.Now())
-	if !isHedge {
-		c.cfg.OnRetry(e.annotate(errSilent))
-	}
-	res, err := c.makeAttempts(ctx, req, run)
-	return &result{res, err}
-}
-
 // runWhenSilent calls act on another goroutine, once [flight.claimBackup] allows it. The returned function prevents that call, or waits
 // for it to end.
 func (c *Client) runWhenSilent(f *flight, tried visits, act func(isHedge bool)) (finish func()) {
 	stop, done := make(chan struct{}), make(chan struct{})
-	delay := f.computeRetryDelay()
-	if f.mayHedge {
-		delay = f.lateDelay
-	}
-	timer := time.AfterFunc(delay, func() {
+	timer := time.AfterFunc(f.computeBackupDelay()-f.now().Sub(f.sent), func() {
 		defer close(done)
 		for {
 			wait, isHedge := f.claimBackup(tried)
@@ -282,7 +321,7 @@ func (c *Client) runWhenSilent(f *flight, tried visits, act func(isHedge bool)) 
 				act(isHedge)
 				return
 			}
-			c.probeSilentEndpoints()
+			c.probeSilentEndpoints(f.now())
 			select {
 			case <-stop:
 				return
@@ -307,8 +346,7 @@ type prober struct {
 // probeSilentEndpoints starts the probes that are due. Only requests call it, so an idle client sends none.
 //
 //nolint:contextcheck,nolintlint // a probe outlives the request that starts it
-func (c *Client) probeSilentEndpoints() {
-	now := c.cfg.Now()
+func (c *Client) probeSilentEndpoints(now time.Time) {
 	c.pool.mu.Lock()
 	defer c.pool.mu.Unlock()
 	for _, e := range c.pool.endpoints {
@@ -324,9 +362,12 @@ func (c *Client) probeSilentEndpoints() {
 func (c *Client) probeEndpoint(e *endpoint, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(e.withExpectedNode(c.prober.closing), timeout)
 	defer cancel()
-	req := request{method: http.MethodGet, path: "/readyz", header: http.Header{"Prefer": {"allow-full"}}}
+	req := &request{method: http.MethodGet, path: "/readyz", header: header{{"Prefer", "allow-full"}}}
 	res, err := c.roundTrip(ctx, req.targetURL(e.base), req)
 	hasPassed := err == nil && res.status < http.StatusInternalServerError
+	if !hasPassed {
+		e.sharing.retire()
+	}
 	if !hasPassed && c.prober.closing.Err() == nil && c.pool.markFailed(e, c.cfg.Now()) {
 		c.http.CloseIdleConnections() // each of those to a dead machine would fail another probe
 		c.onEndpointDown()

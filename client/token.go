@@ -45,7 +45,7 @@ func (c *Client) DeriveToken(ctx context.Context, g Grant) (token DerivedToken, 
 		fields["ttl"] = g.TTL.String()
 	}
 	req := request{
-		op: "derive token", method: http.MethodPost, key: kv.Key{Bucket: g.Bucket}, path: derivePath, header: http.Header{},
+		op: "derive token", method: http.MethodPost, key: kv.Key{Bucket: g.Bucket}, path: derivePath,
 		timeout: attemptTimeout(0),
 	}
 	if req.body, err = json.Marshal(fields); err != nil {

@@ -40,7 +40,7 @@ type TracedAttempt struct {
 type traceKey struct{}
 
 // WithTrace returns a context under which the cluster traces requests on single keys, and batches. The client calls report
-// after each attempt, on the goroutine that made it. One method may make several: [Client.Put] reads the key first, and any
+// after each attempt, on the goroutine that made it. One method may make several: [Client.Update] reads the key first, and any
 // request may be retried. Pass an attempt to [Client.FetchTrace] to get its timeline.
 //
 // The cluster refuses a traced request that has a token from [Client.DeriveToken].
@@ -57,7 +57,7 @@ func (c *Client) FetchTrace(ctx context.Context, a TracedAttempt, wait time.Dura
 		return nil, ErrNoTrace
 	}
 	// Only this node has the trace, so a retry at another one would not help.
-	res, err := c.sendWithTimeout(ctx, a.node, request{
+	res, err := c.sendWithTimeout(ctx, a.node, &request{
 		method: http.MethodGet, path: "/traces/" + a.TraceID, query: url.Values{"wait": {wait.String()}}, timeout: wait + grace,
 	})
 	t := new(Trace)
@@ -71,19 +71,19 @@ func (c *Client) FetchTrace(ctx context.Context, a TracedAttempt, wait time.Dura
 }
 
 // sendWithTrace is sendWithTimeout, and also requests a trace if ctx comes from [WithTrace].
-func (c *Client) sendWithTrace(ctx context.Context, e *endpoint, req request) (response, error) {
+func (c *Client) sendWithTrace(ctx context.Context, e *endpoint, req *request) (response, error) {
 	report, _ := ctx.Value(traceKey{}).(func(TracedAttempt))
 	if report == nil || (req.path != "" && req.path != batchPath) {
 		return c.sendWithTimeout(ctx, e, req)
 	}
-	traced, began := req, c.cfg.Now()
+	traced, began := *req, c.cfg.Now()
 	traced.query = url.Values{}
 	traced.query.Set("trace", "true")
 	maps.Copy(traced.query, req.query)
-	res, err := c.sendWithTimeout(ctx, e, traced)
+	res, err := c.sendWithTimeout(ctx, e, &traced)
 	report(TracedAttempt{
 		Method: req.method, Endpoint: e.base.String(), Took: c.cfg.Now().Sub(began), Err: findFailure(res, err),
-		TraceID: res.header.Get(headerTrace), node: e,
+		TraceID: res.header.get(headerTrace), node: e,
 	})
 	return res, err
 }

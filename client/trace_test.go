@@ -32,7 +32,7 @@ func TestEachAttemptHasATrace(t *testing.T) {
 		}
 		got = append(got, fmt.Sprint(found.Command, " ", found.Status))
 	})
-	_, putErr := c.Put(ctx, key, client.Value{Data: []byte("milk")}, client.Write{})
+	_, putErr := c.Put(ctx, key, client.Value{Data: []byte("milk")}, client.Write{R: "quorum"})
 	_, getErr := c.Session("").Get(ctx, key, client.Read{})
 	_, listErr := c.Buckets(ctx) // has no trace
 	if err := errors.Join(putErr, getErr, listErr); err != nil {

@@ -134,10 +134,9 @@ func (c *Client) Head(ctx context.Context, key kv.Key, r Read) (Summary, error) 
 }
 
 func newReadRequest(op, method string, key kv.Key, r Read) request {
-	header := http.Header{}
-	setHeader(header, "Accept", typeJSON) // affects only responses with several siblings; a single value is returned as stored
-	setHeader(header, headerContext, r.Context)
-	return request{op: op, method: method, key: key, query: r.queryParams(), header: header, timeout: attemptTimeout(r.Timeout)}
+	h := header{{"Accept", typeJSON}} // affects only responses with several siblings; a single value is returned as stored
+	h.setIfGiven(headerContext, r.Context)
+	return request{op: op, method: method, key: key, query: r.queryParams(), header: h, timeout: attemptTimeout(r.Timeout)}
 }
 
 // GetOne returns the only value of key. If the key has several values, the error wraps [ErrSiblings]. If it
@@ -182,15 +181,44 @@ func ReadValue(r io.Reader) (Value, error) {
 // maxUpdateRounds limits how many times [Client.Update] reads and writes again after a concurrent change.
 const maxUpdateRounds = 16
 
-// Put stores v under key. Without w.Context it overwrites the key: it reads the key
-// itself and replaces every value that it finds, including values that the caller has
-// never seen. [Client.GetOne] followed by Put therefore loses concurrent updates. To
+// Put stores v under key. Without w.Context it overwrites the key: it replaces every value
+// that a read would find, including values that the caller has never seen. That usually takes
+// one request. [Client.GetOne] followed by Put therefore loses concurrent updates. To
 // change a value based on its content, use [Client.Update].
 //
 // With the w.Context of an earlier [Client.Get], Put replaces only the values that this
 // read returned. Values written since then stay as siblings.
 func (c *Client) Put(ctx context.Context, key kv.Key, v Value, w Write) (Written, error) {
 	w.Blind = w.Blind || w.hasETag() || w.IfNoneMatch == "*" // the condition selects the values to replace
+	readsUntil := c.readsBeforePutUntil.find(key.Bucket)
+	if !w.letsNodeRead() || len(v.Data) > largeBody || c.cfg.Now().UnixNano() < readsUntil.Load() {
+		return c.putWithContext(ctx, key, v, w)
+	}
+	req := c.newPutRequest(key, v, w)
+	req.query.Set("overwrite", "read")
+	done, err := c.sendWrite(ctx, req)
+	refused, ok := errors.AsType[*Error](err)
+	if !ok || CodeOf(err) != kv.CodeContextRequired && CodeOf(err) != kv.CodeBadRequest { // the second comes from release 0.8
+		return done, err
+	}
+	if refused.Outcome == kv.Unknown {
+		w.WriteID = refused.WriteID
+	}
+	if done, err = c.putWithContext(ctx, key, v, w); err == nil {
+		readsUntil.Store(c.cfg.Now().Add(refusalPause).UnixNano())
+	} else if refused.Outcome == kv.Unknown {
+		markOutcomeUnknown(err)
+	}
+	return done, err
+}
+
+// letsNodeRead reports whether a put needs a causal context, and its options allow the node to read that from a majority.
+func (w Write) letsNodeRead() bool {
+	return w.needsContext() && !w.needsOwnRead() && w.N == 0 && w.IfMatch == "" && w.WriteID.IsZero() && !w.KeepTTL
+}
+
+// putWithContext stores v, after reading the key's causal context if w needs one.
+func (c *Client) putWithContext(ctx context.Context, key kv.Key, v Value, w Write) (Written, error) {
 	w, err := c.withContext(ctx, "put", key, w)
 	if err != nil && !IsNotFound(err) {
 		return Written{}, err
@@ -201,9 +229,9 @@ func (c *Client) Put(ctx context.Context, key kv.Key, v Value, w Write) (Written
 func (c *Client) newPutRequest(key kv.Key, v Value, w Write) request {
 	req := c.newWriteRequest("put", http.MethodPut, key, w)
 	req.body = v.Data
-	setHeader(req.header, "Content-Type", v.ContentType)
+	req.header.setIfGiven("Content-Type", v.ContentType)
 	for name, value := range v.Meta {
-		req.header.Set(headerMeta+name, value)
+		req.header.set(http.CanonicalHeaderKey(headerMeta+name), value)
 	}
 	return req
 }
@@ -276,11 +304,11 @@ func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write
 	}
 	req := newReadRequest("head", http.MethodHead, key, w.readOptions())
 	if op == opDelete && w.IfMatch == "" {
-		req.header.Set("Prefer", "handling=strict") // a key with only collections must not pass for a missing one
+		req.header.set("Prefer", "handling=strict") // a key with only collections must not pass for a missing one
 	}
 	res, err := c.do(ctx, req)
 	if err == nil {
-		w.Context = res.header.Get(headerContext)
+		w.Context = res.header.get(headerContext)
 		return w, nil
 	}
 	w.Context = ContextOf(err)
@@ -315,15 +343,15 @@ func (c *Client) newWriteRequest(op, method string, key kv.Key, w Write) request
 	if w.Items && w.Timeout == 0 {
 		w.Timeout = longTimeout
 	}
-	header := http.Header{}
-	setHeader(header, headerContext, w.Context)
+	h := make(header, 0, 4)
+	h.setIfGiven(headerContext, w.Context)
 	if !generated {
-		header.Set(headerWriteID, w.WriteID.String())
+		h.set(headerWriteID, w.WriteID.String())
 	}
-	setHeader(header, "If-Match", w.IfMatch)
-	setHeader(header, "If-None-Match", w.IfNoneMatch)
+	h.setIfGiven("If-Match", w.IfMatch)
+	h.setIfGiven("If-None-Match", w.IfNoneMatch)
 	return request{
-		op: op, method: method, key: key, query: w.queryParams(), header: header,
+		op: op, method: method, key: key, query: w.queryParams(), header: h,
 		timeout: attemptTimeout(w.Timeout), writeID: w.WriteID, hasOwnID: generated, sendAttempt: generated,
 	}
 }
@@ -333,11 +361,5 @@ func (c *Client) sendWrite(ctx context.Context, req request) (Written, error) {
 	if err != nil {
 		return Written{}, err
 	}
-	return res.parseWritten(req), nil
-}
-
-func setHeader(h http.Header, name, value string) {
-	if value != "" {
-		h.Set(name, value)
-	}
+	return res.parseWritten(req.method), nil
 }

@@ -51,18 +51,28 @@ func (t *Token) AddHeader(h http.Header) {
 	}
 }
 
+// FindHeader returns the value of the Authorization header for a request to u, or "" if the request gets none. isWithheld says that
+// there is a token, but [Token.MaySendTo] forbids it.
+func (t *Token) FindHeader(u *url.URL) (value string, isWithheld bool) {
+	if t == nil {
+		return "", false
+	}
+	found := t.value.Load()
+	if found == nil || !t.MaySendTo(u) {
+		return "", found != nil
+	}
+	return *found, false
+}
+
 // Do sends r by calling send, and adds the token if [Token.MaySendTo] allows it. If the server asks for a token that was withheld, the
 // body of its 401 response is replaced with an error that names the remedies.
 func (t *Token) Do(send func(*http.Request) (*http.Response, error), r *http.Request) (*http.Response, error) {
-	if t == nil || t.value.Load() == nil {
-		return send(r)
-	}
-	if t.MaySendTo(r.URL) {
-		t.AddHeader(r.Header)
-		return send(r)
+	value, isWithheld := t.FindHeader(r.URL)
+	if value != "" {
+		r.Header.Set(headerName, value)
 	}
 	resp, err := send(r)
-	if err != nil || resp.StatusCode != http.StatusUnauthorized {
+	if !isWithheld || err != nil || resp.StatusCode != http.StatusUnauthorized {
 		return resp, err
 	}
 	_ = resp.Body.Close()

@@ -21,6 +21,7 @@ const (
 // sample says how far an endpoint's clock is ahead of the local one.
 type sample struct {
 	offset        time.Duration
+	date          string    // the header that it was taken from
 	local, uptime time.Time // when it was taken, by the local clock and by the monotonic clock
 }
 
@@ -81,10 +82,13 @@ func (c *Clock) Observe(endpoint, date string, roundTrip time.Duration) {
 	if roundTrip > maxRoundTrip {
 		return
 	}
-	s := sample{local: c.local(), uptime: time.Now()}
-	remote, err := http.ParseTime(date)
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if last := c.samples[endpoint]; date != "" && date == last.date && time.Since(last.uptime) < dateResolution {
+		return // the responses within one second all say the same
+	}
+	s := sample{date: date, local: c.local(), uptime: time.Now()}
+	remote, err := http.ParseTime(date)
 	c.dropStaleSamples()
 	lowest := remote.Sub(s.local)
 	highest := lowest + dateResolution + roundTrip
