@@ -4,10 +4,12 @@ package badgerengine
 
 import (
 	"bufio"
+	"bytes"
 	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strconv"
 	"strings"
 	"testing"
@@ -163,6 +165,32 @@ func newLoopDisk(t *testing.T) loopDisk {
 	l.mountDisk(t)
 	t.Cleanup(func() { _ = unix.Unmount(l.path, unix.MNT_DETACH) })
 	return l
+}
+
+// A commit waits on a frozen file system, but the Go runtime can still stop the world, as every garbage collection does.
+func TestFrozenDiskStopsOnlyCommits(t *testing.T) {
+	l := newLoopDisk(t)
+	e := (&disk{path: filepath.Join(l.path, "data")}).Open(t)
+	var b engine.Batch
+	b.Set([]byte("k"), []byte("v"))
+	must(t, e.Commit(&b, true))
+	// Another process thaws the disk, because this one may be stopped.
+	thaw := exec.Command("bash", "-c", `read -t 30; fsfreeze -u "$0"`, l.path)
+	release, err := thaw.StdinPipe()
+	must(t, errors.Join(err, exec.Command("fsfreeze", "-f", l.path).Run(), thaw.Start()))
+	committed := make(chan error, 1)
+	go func() { committed <- e.Commit(&b, true) }()
+	stacks := make([]byte, 1<<20)
+	for waiting := 0; waiting < 100 && len(committed) == 0; {
+		if bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("commitBatch")) { // this stops the world
+			waiting++
+		}
+		runtime.Gosched()
+	}
+	if len(committed) > 0 {
+		t.Error("the process has stood still until the disk was thawed")
+	}
+	must(t, errors.Join(release.Close(), thaw.Wait(), <-committed, e.Close()))
 }
 
 // The power fails after a synced write that follows many unsynced writes and several log rotations. All of

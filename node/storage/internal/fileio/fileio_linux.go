@@ -50,6 +50,9 @@ func MarkDirty(f *os.File, offset int64, length int) {
 	_ = unix.Munmap(memory)
 }
 
+// AwaitThaw waits while the file system of f is frozen, as during a snapshot. It writes no bytes, and f must be writable.
+func AwaitThaw(f *os.File) { _, _ = unix.Pwrite(int(f.Fd()), nil, 0) }
+
 // PunchHole returns the disk space of a part of f to the file system. That part then reads as zeros. The error
 // matches [errors.ErrUnsupported] if the file system cannot do that.
 func PunchHole(f *os.File, offset, length int64) error {

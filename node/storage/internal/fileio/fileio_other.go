@@ -35,6 +35,9 @@ func Preallocate(*os.File, int64) {}
 // MarkDirty does nothing on this platform.
 func MarkDirty(*os.File, int64, int) {}
 
+// AwaitThaw does nothing on this platform.
+func AwaitThaw(*os.File) {}
+
 // PunchHole returns [errors.ErrUnsupported] on this platform.
 func PunchHole(*os.File, int64, int64) error { return errors.ErrUnsupported }
 
