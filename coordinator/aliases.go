@@ -213,3 +213,6 @@ type ValueRead = read.ValueRead
 
 // FewReplicasError means that a monotonic read must be repeated with a smaller n.
 type FewReplicasError = read.FewReplicasError
+
+// SharedGet is one read of [Coordinator.GetAll], with its result.
+type SharedGet = read.SharedGet

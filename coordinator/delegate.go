@@ -18,6 +18,11 @@ func (c *Coordinator) Get(ctx context.Context, g Get) (GetResult, error) {
 	return c.reader.Get(ctx, g)
 }
 
+// GetAll serves reads that have arrived together: see [read.Reader.GetAll].
+func (c *Coordinator) GetAll(ctx context.Context, gets []*SharedGet, report func(ended []*SharedGet)) {
+	c.reader.GetAll(ctx, gets, report)
+}
+
 // Query reads a key's value and collection items: see [read.Reader.Query].
 func (c *Coordinator) Query(ctx context.Context, q Query) (QueryResult, error) {
 	if q.PrecedesWrite {

@@ -19,6 +19,18 @@ func (c Sampler) Get(ctx context.Context, g Get) (GetResult, error) {
 	return c.Coordinator.Get(ctx, g)
 }
 
+// GetAll calls [Coordinator.GetAll], and samples each completed read for which a sample is due.
+func (c Sampler) GetAll(ctx context.Context, gets []*SharedGet, report func(ended []*SharedGet)) {
+	c.Coordinator.GetAll(ctx, gets, func(ended []*SharedGet) { //nolint:contextcheck // the sample outlives the request
+		for _, g := range ended {
+			if g.Done && c.pool.Sampling.Reads.ShouldSample() {
+				c.reader.SampleRead(g.Key, g.Options, nil)
+			}
+		}
+		report(ended)
+	})
+}
+
 // Query calls [Coordinator.Query], and samples the read if a sample is due.
 func (c Sampler) Query(ctx context.Context, l Query) (QueryResult, error) {
 	if c.pool.Sampling.Reads.ShouldSample() {

@@ -22,7 +22,7 @@ func lostVoteBugs() []plantedBug {
 		plant("an early reply is not confirmed", "TestVoteLostDuringMonotonicRead", edit{votes, "reply.Record.Covers(*record)", "true"}),
 		plant("a plain read is not confirmed", "TestVoteLostDuringPlainRead", edit{reads + "/atomic.go", "!found.isSlow()", "true"}),
 		plant("a batched read is not confirmed", "TestDistantReadConfirmsNearbyVote",
-			edit{"coordinator/batch.go", "b.isSlow && r.Query.Atomic", "false"}),
+			edit{"coordinator/batch.go", "b.queries.IsSlow && r.Query.Atomic", "false"}),
 		plant("a read overlooks its node's loss", "TestDistantReadConfirmsNearbyVote",
 			edit{votes, "rd.pool.HasLostDataSince(v.AskedAt)", "false"}),
 		plant("a shared read overlooks its node's loss", "TestVoteLostDuringSharedRead",

@@ -139,9 +139,9 @@ func requestBugs() []plantedBug {
 		},
 		{
 			name: "a batched read asks one replica", breaks: "each key of a batch is read from r replicas",
-			file: "coordinator/batch.go",
-			old:  "b.co.pool.ReadOrder(p, here), p.RepliesNeeded(q.R)\n",
-			new:  "b.co.pool.ReadOrder(p, here), 1\n",
+			file: "coordinator/internal/read/round.go",
+			old:  "pool.ReadOrder(p, here), p.RepliesNeeded(o.R)\n",
+			new:  "pool.ReadOrder(p, here), 1\n",
 		},
 		{
 			name: "refusals count as acknowledgements", breaks: "w replicas hold an acknowledged write",

@@ -16,7 +16,7 @@ import (
 )
 
 // This file sends and hedges the calls of all batched reads: the matches of [Reader.ReadValues], and the fetches of a
-// batch of queries.
+// [Round].
 
 const (
 	// maxCallsInFlight is the number of unanswered calls for one target from which further keys wait, and gather in the next
@@ -89,55 +89,21 @@ func (rd *Reader) enqueueMatches(target callTarget, keys []message.KeyDigest, wa
 	return rd.joinCall(target, message.MaxMatchKeys-len(keys), wake, func(c *sharedCall) { c.match.Keys = append(c.match.Keys, keys...) })
 }
 
-// PendingFetch is the place of a batch's fetches in a call that other batches may share.
-type PendingFetch struct {
-	call         *sharedCall
-	first, count int
-	wake         chan struct{}
-	begun        time.Time
-}
-
-// BeginFetch sends fetches to a node, and takes ownership of reqs. timeout is that of the queries.
+// beginFetch sends fetches to a node, and takes ownership of reqs. It returns their call, and the index of the first of them in it.
 //
 //nolint:contextcheck,fatcontext // a call may serve several requests, so it has a context of its own
-func (rd *Reader) BeginFetch(ctx context.Context, to kv.NodeID, timeout time.Duration, reqs message.FetchRequests) PendingFetch {
-	f := PendingFetch{count: len(reqs), wake: make(chan struct{}, 1), begun: time.Now()}
+func (rd *Reader) beginFetch(
+	ctx context.Context, to kv.NodeID, timeout time.Duration, reqs message.FetchRequests, wake chan struct{},
+) (c *sharedCall, first int) {
 	target, rec := callTarget{node: to, timeout: timeout}, trace.From(ctx)
 	// A trace cannot follow a call that other reads share, and waiting for a distant node would cost a long round trip.
 	if to != rd.pool.Self && !rec.IsTracing() && !deadline.IsDistant(rd.pool.RoundTrip(to)) {
-		f.call, f.first = rd.joinCall(target, maxSharedFetches-len(reqs), f.wake, func(c *sharedCall) { c.addFetches(reqs) })
-		return f
+		return rd.joinCall(target, maxSharedFetches-len(reqs), wake, func(c *sharedCall) { c.addFetches(reqs) })
 	}
-	f.call = rd.newCall(target)
-	f.call.ctx.Parent, f.call.fetches, f.call.waiters = rd.pool.LifetimeFor(rec), reqs, []chan struct{}{f.wake}
-	f.call.sendUnshared()
-	return f
-}
-
-// HasEnded reports whether [PendingFetch.Await] would return the final result immediately.
-func (f *PendingFetch) HasEnded() bool { return f.call.state.Load() == callEnded }
-
-// FindEndTime returns when the replies arrived. The call must have ended.
-func (f *PendingFetch) FindEndTime() time.Time { return f.call.begun.Add(f.call.took) }
-
-// Await returns one reply for each fetch, or none if the call has failed or is late. After a late call, the queries should
-// ask all replicas. The wait is longer if the budget for such hedged reads is used up, but stays well below the timeout.
-func (f *PendingFetch) Await(ctx context.Context) (replies message.FetchReplies, isLate bool) {
-	c, pool := f.call, f.call.rd.pool
-	if c.state.Load() == callPending {
-		<-f.wake
-		pool.EndWait(ctx, c.target.node, f.begun)
-		if pool.OnResume != nil { // a call wakes all its reads at the same instant
-			pool.OnResume(uint64(f.first))
-		}
-	}
-	if !f.HasEnded() {
-		return nil, true
-	}
-	if c.reply.fetched == nil {
-		return nil, c.reply.isMissing
-	}
-	return c.reply.fetched[f.first:][:f.count], false
+	c = rd.newCall(target)
+	c.ctx.Parent, c.fetches, c.waiters = rd.pool.LifetimeFor(rec), reqs, []chan struct{}{wake}
+	c.sendUnshared()
+	return c, 0
 }
 
 // joinCall lets addKeys extend the target's waiting call. If that has more than maxEarlier keys, it leaves, and a new one takes
