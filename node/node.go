@@ -349,7 +349,7 @@ func (n *Node) startServers() (err error) {
 	n.samples = &history{hasRedis: n.listeners.redis != nil}
 	data := collections.Store{Sampler: coordinator.Sampler{Coordinator: n.Coordinator()}}
 	n.api, err = api.New(api.Options{
-		KV: data, BulkKV: data.Sampler, Watch: watchService{n}, Clock: n.Clock(),
+		KV: data, BulkKV: data.Sampler, Groups: data.Sampler, Watch: watchService{n}, Clock: n.Clock(),
 		Inspector: inspector{n}, Repairs: &repairService{Node: n}, Rebalancer: changeService{n},
 		Backups: n.Backups(), Overview: consoleService{n, n.samples}, Usage: n.sizes, DevSocket: n.cfg.DevSocket,
 		Copy:    n.KeyWriter().Copy,

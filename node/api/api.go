@@ -59,6 +59,8 @@ type Options struct {
 	Overview   admin.Overview
 	// BulkKV serves exports, which work page by page. By default it is KV.
 	BulkKV data.KV
+	// Groups serves the reads that arrive together on a shared connection. By default, each goes to KV.
+	Groups data.GroupReader
 	// Keys writes whole keys for the routes /import/ and /backup/rewind. By default, they cannot be used.
 	Keys wholekey.Writer
 	// Atomic runs atomic batches. By default it is nil, and they cannot be used.
@@ -171,8 +173,8 @@ func New(o Options) (*Server, error) {
 		return nil, err
 	}
 	dataService := &data.Service{
-		Defaults: o.Defaults,
-		Server:   server, KV: o.KV, Watcher: o.Watch, Clock: o.Clock, Buckets: o.Buckets.Table, Keyring: o.Keyring, Audit: o.Audit,
+		Defaults: o.Defaults, Groups: o.Groups,
+		Server: server, KV: o.KV, Watcher: o.Watch, Clock: o.Clock, Buckets: o.Buckets.Table, Keyring: o.Keyring, Audit: o.Audit,
 		HotKeys: o.HotKeys, Atomic: o.Atomic, Timeout: o.Timeout, Tracer: o.Tracer,
 	}
 	adminService := &admin.Service{

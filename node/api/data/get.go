@@ -27,19 +27,31 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
+	return s.serveRead(x, &c)
+}
+
+// serveRead admits a parsed read, runs it, and responds.
+func (s *Service) serveRead(x *httpd.Exchange, c *call) (err error) {
 	if err := c.awaitAdmission(x); err != nil {
 		return err
 	}
 	defer x.Leave()
 	var result coordinator.GetResult
-	if string(x.Header.Peek("Prefer")) == preferStrict {
-		result, err = s.readStrictly(x, &c)
+	if isStrict(x) {
+		result, err = s.readStrictly(x, c)
 	} else {
-		result, err = s.readValues(x, &c)
+		result, err = s.readValues(x, c)
 	}
 	if err != nil {
 		return err
 	}
+	return s.respondResult(x, c, result)
+}
+
+func isStrict(x *httpd.Exchange) bool { return string(x.Header.Peek("Prefer")) == preferStrict }
+
+// respondResult checks the conditions of a read, and responds with its result.
+func (s *Service) respondResult(x *httpd.Exchange, c *call, result coordinator.GetResult) error {
 	s.convertToWallTime(result.Values)
 	if err := cmp.Or(c.checkIfMatch(result), c.checkUnmodified(result.Values)); err != nil {
 		return err
@@ -50,12 +62,12 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 	if len(result.Values) == 0 {
 		return c.notFoundError(result)
 	}
-	s.respondRead(x, &c, result, len(result.Values) > 1)
+	s.respondRead(x, c, result, len(result.Values) > 1)
 	if len(result.Values) > 1 && !prefersJSON(c.accept) {
 		x.AddHeader(schema.HeaderAdvice, siblingsAdvice)
 	}
 	if x.DiscardOversizedHead() {
-		s.respondRead(x, &c, result, true) // this form has the metadata in the body, and no advice
+		s.respondRead(x, c, result, true) // this form has the metadata in the body, and no advice
 	}
 	return nil
 }

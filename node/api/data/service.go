@@ -45,6 +45,8 @@ type Service struct {
 	KV      KV
 	Watcher Watcher
 	Atomic  AtomicSender
+	// Groups may be nil. Each read of a shared connection then goes to KV.
+	Groups GroupReader
 	// Timeout is the default timeout of a request.
 	Timeout time.Duration
 	// Defaults are the cluster's settings for buckets that do not override them.
@@ -68,29 +70,29 @@ type Service struct {
 // Routes returns the routes that the service handles, with the role that each method requires.
 func (s *Service) Routes() []*httpd.Route {
 	return []*httpd.Route{
-		httpd.NewRoute("/kv/", httpd.AllPorts, httpd.ScopeKeys).WithKeyHeaders().
+		httpd.NewRoute("/kv/", httpd.AllPorts, httpd.ScopeKeys).WithKeyHeaders().WithMultiplexing(s.getKeys).
 			Get(access.Read, s.getKey).
 			Put(access.Write, s.putKey).
 			Delete(access.Write, s.deleteKey),
 		// The handler checks access for each request of the batch separately.
 		httpd.NewRoute("/batch", httpd.AllPorts, httpd.ScopeDeferredKeys).WithKeyHeaders().Post(access.Any, s.serveBatch),
-		httpd.NewRoute("/counter/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().
+		httpd.NewRoute("/counter/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().WithMultiplexing(nil).
 			Get(access.Read, s.getCounter).
 			Post(access.Write, s.updateCounter).
 			Delete(access.Write, s.deleteHandler(0)),
-		httpd.NewRoute("/set/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().
+		httpd.NewRoute("/set/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().WithMultiplexing(nil).
 			Get(access.Read, s.getSet).
 			Post(access.Write, s.updateSet).
 			Delete(access.Write, s.deleteHandler(kv.ItemSet)),
-		httpd.NewRoute("/hash/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().
+		httpd.NewRoute("/hash/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().WithMultiplexing(nil).
 			Get(access.Read, s.getHash).
 			Post(access.Write, s.updateHash).
 			Delete(access.Write, s.deleteHandler(kv.ItemHash)),
-		httpd.NewRoute("/zset/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().
+		httpd.NewRoute("/zset/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().WithMultiplexing(nil).
 			Get(access.Read, s.getZSet).
 			Post(access.Write, s.updateZSet).
 			Delete(access.Write, s.deleteHandler(kv.ItemZSet)),
-		httpd.NewRoute("/expire/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().
+		httpd.NewRoute("/expire/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().WithMultiplexing(nil).
 			Get(access.Read, s.getExpiry).
 			Post(access.Write, s.setExpiry),
 		httpd.NewRoute(httpd.WatchPath, httpd.AllPorts, httpd.ScopeKeys).Handle(fasthttp.MethodGet, access.Read, s.serveWatch),

@@ -189,6 +189,9 @@ func (c *conn) isSecure() bool {
 }
 
 func (c *conn) usesTLS() bool {
+	if c.mux != nil {
+		return c.mux.conn.usesTLS()
+	}
 	_, encrypted := c.Conn.(interface{ ConnectionState() tls.ConnectionState })
 	return encrypted
 }

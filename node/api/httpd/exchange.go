@@ -32,6 +32,9 @@ type Exchange struct {
 	Began       time.Time
 	recording   recording
 
+	route  *Route // nil if none matches
+	method Method
+
 	Route string // path of the route that matched
 	Path  []byte // rest of the request path after the route's path, not decoded
 	Query []byte // query string, not decoded
@@ -42,6 +45,7 @@ type Exchange struct {
 	allowsSlowBody bool // see ReadSlowBody
 	largeHead      bool // the request's headers were large, so x.Header has grown its internal buffers
 	hungUp         bool // the client closed the connection
+	isDeclined     bool // the request is a call that must be sent over an ordinary connection instead
 	// Attempted must be set by a handler before it starts a write. If the write then fails, the response says
 	// that it may have been applied (outcome "unknown" instead of "not_applied"), unless the error itself
 	// says otherwise.
@@ -90,7 +94,7 @@ func (s *Server) newExchange(c *conn) *Exchange {
 // buffers is not pooled, so that later requests do not keep that memory in use.
 func (x *Exchange) release() {
 	if x.heldBytes > unbudgetedBytes {
-		x.server.memory.Release(&x.conn.memory, x.heldBytes-unbudgetedBytes)
+		x.server.memory.Release(x.conn.memory, x.heldBytes-unbudgetedBytes)
 	}
 	for _, v := range x.shared {
 		x.server.shared.release(v)
@@ -102,6 +106,7 @@ func (x *Exchange) release() {
 	x.Header.Reset()
 	x.resetResponse()
 	x.server, x.conn, x.recording = nil, nil, recording{}
+	x.route, x.method, x.isDeclined = nil, Method{}, false
 	x.Route, x.Path, x.Query = "", nil, nil
 	x.requestHead, x.WriteID = requestHead{}, kv.WriteID{}
 	x.bodyConsumed, x.hungUp, x.Attempted, x.isPostWrite, x.AuditDetail = false, false, false, false, ""
@@ -198,12 +203,17 @@ func (x *Exchange) RespondStream(status int, contentType string, length int, wri
 	x.body, x.bodyLength = write, length
 }
 
+// appendWholeHead appends the status line, all headers and the empty line.
+func (x *Exchange) appendWholeHead(dst []byte, chunked bool) []byte {
+	return append(append(x.appendHead(dst, chunked), x.headers...), crlf...)
+}
+
 // writeResponse writes the status line, the headers and the body.
 func (x *Exchange) writeResponse(w *bufio.Writer) error {
 	// An HTTP/1.0 client does not understand chunks, so closing the connection marks the end of a body of
 	// unknown length.
 	chunked := x.bodyLength == ChunkedLength && !x.requestHead.http10
-	if _, err := w.Write(append(append(x.appendHead(w.AvailableBuffer(), chunked), x.headers...), crlf...)); err != nil {
+	if _, err := w.Write(x.appendWholeHead(w.AvailableBuffer(), chunked)); err != nil {
 		return err
 	}
 	if !x.IsHead() {

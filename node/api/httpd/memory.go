@@ -16,11 +16,11 @@ func (c *conn) acquireMemory(n int) bool {
 	pool, limit := &c.server.memory, c.server.limits.HeldBytes
 	switch {
 	case !c.authorized: // the other half stays available to authorized clients
-		return pool.AcquireIfFree(&c.memory, n, limit/2)
+		return pool.AcquireIfFree(c.memory, n, limit/2)
 	case n > limit: // this could never succeed otherwise, so accept it while nothing else is reserved
-		return pool.AcquireIfFree(&c.memory, n, n)
+		return pool.AcquireIfFree(c.memory, n, n)
 	}
-	return pool.Acquire(&c.memory, n, limit)
+	return pool.Acquire(c.memory, n, limit)
 }
 
 // unbudgetedBytes is how much memory each request may use without counting against the server's memory
@@ -43,6 +43,9 @@ func (x *Exchange) reserveMore(n int) error {
 func (x *Exchange) Reserve(n int) error {
 	if n <= x.reserved {
 		return nil
+	}
+	if n > maxFrameBytes && x.conn.mux != nil && x.isSafe() { // this usually spares the fetch of a large value
+		return x.decline()
 	}
 	if err := x.reserveMore(n - x.reserved); err != nil {
 		return err

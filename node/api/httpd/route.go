@@ -42,6 +42,8 @@ type Route struct {
 
 	hasKeyHeaders     bool // see [Route.WithKeyHeaders]
 	hasOptionalPrefix bool // see [Route.WithOptionalPrefix]
+	isMultiplexed     bool // see [Route.WithMultiplexing]
+	groupHandler      GroupHandler
 }
 
 // A Scope says for which buckets a client must have the role that a route requires.
@@ -95,6 +97,13 @@ func (r *Route) WithOptionalPrefix() *Route {
 	return r
 }
 
+// WithMultiplexing lets shared connections carry the route's requests on one key, and returns r. The responses to its writes must be
+// small. If h is not nil, it serves the reads that arrive together.
+func (r *Route) WithMultiplexing(h GroupHandler) *Route {
+	r.isMultiplexed, r.groupHandler = true, h
+	return r
+}
+
 // Handle adds an HTTP method, with the role that a client needs for it, and returns r.
 func (r *Route) Handle(method string, role access.Role, h Handler) *Route {
 	r.Methods = append(r.Methods, Method{method, role, h})
@@ -141,36 +150,54 @@ func (r *Route) allowedMethods() string {
 // noRoute is the metric label for requests that match no route.
 const noRoute = "none"
 
-// dispatchRequest sets the response for a request whose headers have been parsed, and records its metrics. It
-// turns a panic of the handler into an internal error.
+// dispatchRequest sets the response for a request whose headers have been parsed, and records its metrics.
 func (s *Server) dispatchRequest(x *Exchange) {
-	label, isOnKeys := noRoute, false
+	err := s.beginRequest(x)
+	if err == nil {
+		err = x.runStep(runHandler)
+	}
+	s.endRequest(x, err)
+}
+
+// beginRequest finds the request's handler, and runs the checks that precede it. It does not block. The caller must call
+// [Server.endRequest], even after an error.
+func (s *Server) beginRequest(x *Exchange) error {
 	s.metrics.inFlight.Inc()
 	x.recording = x.conn.recording
 	x.recording.recorder.Reset(x.Began)
-	defer func() {
-		if p := recover(); p != nil {
-			s.respondError(x, fmt.Errorf("panic: %v\n%s", p, debug.Stack()))
-			x.requestHead.closeAfter = true
-		}
-		if x.requestHead.maybeBrowser {
-			s.addCORSHeaders(x)
-			x.addSandboxHeaders(label)
-		}
-		x.finishTrace()
-		s.metrics.inFlight.Dec()
-		took := time.Since(x.Began)
-		s.metrics.observeResponse(label, methodLabel(x.Method()), x, took)
-		if isOnKeys {
-			s.budget.Observe(x.Began, took)
-		}
-		if took >= s.slowLog.Threshold() {
-			s.logSlow(label, x, took)
-		}
-	}()
-	r, err := s.routeRequest(x)
-	if r != nil {
-		label, isOnKeys = r.Path, r.hasKeyHeaders
+	return x.runStep(routeRequest)
+}
+
+// runStep runs h. After a panic, it returns an internal error, and has the connection closed after the response.
+func (x *Exchange) runStep(h Handler) (err error) {
+	hasReturned := false
+	defer func() { x.requestHead.closeAfter = x.requestHead.closeAfter || !hasReturned }()
+	defer recoverAsError(&err)
+	err = h(x)
+	hasReturned = true
+	return err
+}
+
+// recoverAsError must be deferred. It turns a panic into an internal error.
+func recoverAsError(err *error) {
+	if p := recover(); p != nil {
+		*err = fmt.Errorf("panic: %v\n%s", p, debug.Stack())
+	}
+}
+
+func runHandler(x *Exchange) error {
+	err := x.method.handler(x)
+	if x.method.role == access.Admin && !x.isSafe() {
+		x.server.auditChange(x, err)
+	}
+	return err
+}
+
+// endRequest completes the response of a request whose handler has returned err, and records its metrics.
+func (s *Server) endRequest(x *Exchange, err error) {
+	label := noRoute
+	if x.route != nil {
+		label = x.route.Path
 	}
 	switch {
 	case errors.Is(err, errHangup):
@@ -181,6 +208,22 @@ func (s *Server) dispatchRequest(x *Exchange) {
 	}
 	if x.SessionToken != nil {
 		x.AddHeader(schema.HeaderSession, x.SessionToken())
+	}
+	if x.requestHead.maybeBrowser {
+		s.addCORSHeaders(x)
+		x.addSandboxHeaders(label)
+	}
+	x.finishTrace()
+	if s.metrics.inFlight.Dec(); x.isDeclined {
+		return
+	}
+	took := time.Since(x.Began)
+	s.metrics.observeResponse(label, methodLabel(x.Method()), x, took)
+	if x.route != nil && x.route.hasKeyHeaders {
+		s.budget.Observe(x.Began, took)
+	}
+	if took >= s.slowLog.Threshold() {
+		s.logSlow(label, x, took)
 	}
 }
 
@@ -194,28 +237,29 @@ const NoRouteMessage = "nothing is served under this path"
 // takes for a missing key. Serving the request is no option either: that client expects other responses, and would misread them.
 var errNoPrefix = BadRequest("the path must start with /v1: add that prefix, or upgrade the client library or the starling command")
 
-// routeRequest finds the route for the request and serves it. The returned route is nil if none matches.
-func (s *Server) routeRequest(x *Exchange) (*Route, error) {
+// routeRequest sets the route and the method of the request, and checks that the client may use them.
+func routeRequest(x *Exchange) error {
+	s := x.server
 	path, query, err := parse.Target(x.Target())
 	if err != nil {
-		return nil, err
+		return err
 	}
 	path, hasPrefix := parse.CutVersion(path)
 	if !hasPrefix {
 		if r := s.findRoute(path, AllPorts); r != nil && r.needsPrefix(s, x) {
-			x.isPostWrite = x.Header.IsPost() && r.Ports&DataPort != 0
-			return r, errNoPrefix
+			x.route, x.isPostWrite = r, x.Header.IsPost() && r.Ports&DataPort != 0
+			return errNoPrefix
 		}
 	}
 	if r := s.findRoute(path, x.conn.port); r != nil {
-		x.Route, x.Path, x.Query = r.Path, path[len(r.Path):], query
-		return r, r.serveMethod(s, x)
+		x.route, x.Route, x.Path, x.Query = r, r.Path, path[len(r.Path):], query
+		return r.chooseMethod(s, x)
 	}
 	if s.refusal != "" {
 		x.isPostWrite = string(x.Method()) == fasthttp.MethodPost
-		return nil, NotReady(s.refusal)
+		return NotReady(s.refusal)
 	}
-	return nil, &Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: NoRouteMessage + ": " + s.suggestRoute(path)}
+	return &Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: NoRouteMessage + ": " + s.suggestRoute(path)}
 }
 
 // findRoute returns the first route that serves the path on one of the ports, or nil.
@@ -252,7 +296,11 @@ func (s *Server) suggestRoute(path []byte) string {
 	return keys
 }
 
-func (r *Route) serveMethod(s *Server, x *Exchange) error {
+// chooseMethod sets x.method, and runs the checks that precede its handler.
+func (r *Route) chooseMethod(s *Server, x *Exchange) error {
+	if x.conn.mux != nil && (!r.isMultiplexed || bytes.IndexByte(x.Path, '/') < 0) {
+		return x.decline()
+	}
 	for _, v := range r.Methods {
 		if v.Name != string(x.Method()) {
 			continue
@@ -260,17 +308,14 @@ func (r *Route) serveMethod(s *Server, x *Exchange) error {
 		if err := r.checkRequest(s, x, v); err != nil {
 			return err
 		}
-		if err := s.startTrace(x); err != nil {
-			return err
-		}
-		err := v.handler(x)
-		if v.role == access.Admin && !x.isSafe() {
-			s.auditChange(x, err)
-		}
-		return err
+		x.method = v
+		return s.startTrace(x)
 	}
 	if s.isPreflight(x) {
-		r.respondPreflight(x)
+		x.method.handler = func(x *Exchange) error {
+			r.respondPreflight(x)
+			return nil
+		}
 		return nil
 	}
 	return &Error{

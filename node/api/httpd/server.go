@@ -68,6 +68,7 @@ type Server struct {
 	limiter        *limiter       // limits the concurrent requests on keys
 	memory         fairshare.Pool // memory budget for bodies and request headers
 	shared         sharedValues
+	openCalls      atomic.Int64  // on all shared connections; limited like the connections, because each needs as much memory
 	internalErrors atomic.Uint64 // counts internal errors, to give each a serial number in the log
 
 	base  context.Context // parent of the contexts of all requests

@@ -9,12 +9,12 @@ import (
 // joinPools makes the connection count toward its user, which is its address until a request has been authorized.
 func (c *conn) joinPools() {
 	c.setUser(c.address)
-	c.server.memory.Join(&c.memory, func() { c.evict(limitBytes) })
+	c.server.memory.Join(c.memory, func() { c.evict(limitBytes) })
 	c.server.ports[c.port].Places.Join(&c.place, func() { c.evict(limitConnections) })
 }
 
 func (c *conn) leavePools() {
-	c.server.memory.Leave(&c.memory)
+	c.server.memory.Leave(c.memory)
 	c.server.ports[c.port].Places.Leave(&c.place)
 }
 
@@ -38,18 +38,30 @@ func (c *conn) evict(limit string) {
 // admitConnection attributes the connection to the user of an authorized request, which can change behind a proxy. The first such
 // request must also get a place under the port's limit.
 func (x *Exchange) admitConnection() error {
-	c := x.conn
-	if c.setUser(c.visitor.User(c.address)); c.authorized {
+	c, user := x.conn, x.conn.visitor.User(x.conn.address)
+	var err error
+	if c.mux != nil {
+		c.place.SetUser(user)
+		err = c.mux.admitUser(user)
+		c.authorized = err == nil
+	} else {
+		err = c.admitUser(user)
+	}
+	x.requestHead.closeAfter = x.requestHead.closeAfter || err != nil
+	return err
+}
+
+func (c *conn) admitUser(user fairshare.User) error {
+	if c.setUser(user); c.authorized {
 		return nil
 	}
-	port := &x.server.ports[c.port]
+	port := &c.server.ports[c.port]
 	limit, name := port.MaxConns, limitConnections
-	if c.port == DataPort && x.server.limits.usesLastFiles(c.raw) {
+	if c.port == DataPort && c.server.limits.usesLastFiles(c.raw) {
 		limit, name = min(limit, port.Places.Used()), limitFiles
 	}
 	if !port.Places.Acquire(&c.place, 1, limit) {
-		x.server.metrics.countRefusal(name)
-		x.requestHead.closeAfter = true
+		c.server.metrics.countRefusal(name)
 		return errTooManyConnections
 	}
 	c.authorized = true
