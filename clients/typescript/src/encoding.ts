@@ -9,9 +9,14 @@ const encoder = new TextEncoder();
 const strictDecoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
 export function toBytes(data: string | Uint8Array): Uint8Array {
-  if (typeof data !== "string") return data;
+  if (typeof data !== "string") return data instanceof Uint8Array ? data : viewBytes(data);
   if (!/[\udc80-\udcff]/u.test(data)) return encoder.encode(data);
   return Uint8Array.from([...data].flatMap((c) => (c >= "\udc80" && c <= "\udcff" ? [c.charCodeAt(0) & 0xff] : [...encoder.encode(c)])));
+}
+
+/** Plain JavaScript may pass any view as a value, such as a Float32Array. */
+function viewBytes({ buffer, byteOffset, byteLength }: ArrayBufferView): Uint8Array {
+  return new Uint8Array(buffer, byteOffset, byteLength);
 }
 
 export function toName(bytes: Uint8Array): string {
@@ -65,6 +70,7 @@ export function decodeField(field: string): string {
 }
 
 export function escapeName(name: string): string {
+  if (typeof name === "string" && /^[\w.~-]*$/.test(name)) return name;
   return toLatin1(toBytes(name)).replace(/[^\w.~-]/g, (c) => "%" + c.charCodeAt(0).toString(16).toUpperCase().padStart(2, "0"));
 }
 
@@ -82,9 +88,12 @@ export function formatPath(route: string, ...names: string[]): string {
 
 export type Query = Record<string, string | number | boolean | undefined>;
 
-export function formatQuery(query: Query = {}): string {
-  const pairs = Object.entries(query).flatMap(([name, value]) => (value === undefined ? [] : [`${name}=${escapeName(String(value))}`]));
-  return pairs.length > 0 ? "?" + pairs.join("&") : "";
+export function formatQuery(query: Query): string {
+  let text = "";
+  for (const name in query) {
+    if (query[name] !== undefined) text += `${text ? "&" : "?"}${name}=${escapeName(String(query[name]))}`;
+  }
+  return text;
 }
 
 /** A number of milliseconds, or a string with units, as in "250ms", "30m" or "1d12h". */

@@ -12,7 +12,7 @@ export class StarlingError extends Error {
   outcome?: Outcome;
   /** Pass this ID as `writeId` to repeat the write safely, for up to two minutes. */
   writeId?: string;
-  /** The causal context that the write was sent with, or "*" for a delete of all values. A repetition must send the same one. */
+  /** The causal context that the write was sent with, or "*" if it replaces all values. A repetition must send the same one. */
   context?: string;
   /** The indexes of the requests that made an atomic batch fail. */
   requests?: number[];
@@ -55,7 +55,7 @@ export function readErrorBody(status: number, text: string): ErrorJSON {
   return { code: "bad_response", message: `status ${status}: ${text.slice(0, 200).replace(/\s+/g, " ")}` };
 }
 
-/** Converts a failure of fetch. Only Node reveals that no connection was made, and hence that nothing was sent. */
+/** Converts a failure of a Sender. Only Node reveals that no connection was made, and hence that nothing was sent. */
 export function convertNetworkError(url: string, error: unknown): StarlingError {
   const cause = (error as { cause?: { code?: string; syscall?: string; message?: string } } | undefined)?.cause;
   if (/^(Z_|ERR__ERROR_|ZSTD_)/.test(cause?.code ?? "")) {

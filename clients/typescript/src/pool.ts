@@ -1,4 +1,5 @@
 import { badRequest } from "./errors.js";
+import type { Address } from "./http.js";
 
 const MAX_PENALTY = 30_000;
 const ROSTER_INTERVAL = 60_000;
@@ -6,7 +7,9 @@ const ROSTER_INTERVAL = 60_000;
 const IDENTITY_LIFETIME = 2000;
 
 /** The address of one node, with its health. Times are those of performance.now. */
-export class Endpoint {
+export class Endpoint implements Address {
+  readonly origin: string;
+  readonly prefix: string;
   failures = 0;
   /** After a failure, other endpoints are preferred until this time. */
   suspectUntil = 0;
@@ -27,7 +30,9 @@ export class Endpoint {
 
   /** `node` is the name of the member that is expected at a discovered address. */
   constructor(readonly url: string, readonly node?: string, allowTokenOverHttp = false) {
-    const { protocol, hostname } = new URL(url);
+    const { protocol, hostname, origin, pathname } = new URL(url);
+    this.origin = origin;
+    this.prefix = pathname.replace(/\/$/, "");
     this.getsToken = allowTokenOverHttp || protocol === "https:" || /^(127(\.\d+){3}|\[::1\]|(.*\.)?localhost)$/.test(hostname);
   }
 
@@ -101,8 +106,11 @@ export class Pool {
 
   /** Returns the best given endpoint. Equally good ones take turns. */
   pick(tried: readonly Endpoint[]): Endpoint {
-    const [best] = [...this.#given].sort((a, b) => compareEndpoints(a, b, tried));
-    this.#given.push(...this.#given.splice(this.#given.indexOf(best), 1));
+    const [next] = this.#given;
+    const isIdeal = next.trouble === 0 && !tried.includes(next);
+    const best = isIdeal ? next : this.#given.reduce((a, b) => (compareEndpoints(a, b, tried) <= 0 ? a : b));
+    this.#given.splice(this.#given.indexOf(best), 1);
+    this.#given.push(best);
     return best;
   }
 

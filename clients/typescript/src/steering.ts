@@ -2,7 +2,7 @@
 
 import type { StarlingError } from "./errors.js";
 import type { Endpoint, Pool } from "./pool.js";
-import { Scope } from "./time.js";
+import { Scope, type Signal } from "./time.js";
 
 export const LARGE_BODY = 32 * 1024;
 const MIN_LATE_DELAY = 20;
@@ -155,8 +155,8 @@ export class Steering {
    * be fixed. The first conclusive result aborts the other branch.
    */
   async race<T extends { readonly refusesWrite: boolean }>(
-    endpoint: Endpoint, history: History, signal: AbortSignal | undefined,
-    send: (signal?: AbortSignal, monitor?: Monitor) => Promise<T>, retry: (signal: AbortSignal, isHedge: boolean) => Promise<T>,
+    endpoint: Endpoint, history: History, signal: Signal | undefined,
+    send: (signal?: Signal, monitor?: Monitor) => Promise<T>, retry: (signal: Signal, isHedge: boolean) => Promise<T>,
   ): Promise<T> {
     if (!this.options.isEnabled) return send(signal);
     const { traits } = history;
@@ -167,12 +167,12 @@ export class Steering {
     if (!this.#canSteer || (isLarge && !isRead)) return send(signal, monitor);
 
     const scope = new Scope(signal);
-    const first = send(scope.signal, monitor);
+    const first = send(scope, monitor);
     let isOvertaken = false;
     try {
       isOvertaken = await this.#awaitSilence(first, history, () => this.#claimRetry(monitor, latency, history, traits));
       if (!isOvertaken) return await first;
-      const rest = retry(scope.signal, monitor.quietTime < latency.retryDelay);
+      const rest = retry(scope, monitor.quietTime < latency.retryDelay);
       // The refusal of a write decides nothing, because the other attempt may still be applied.
       const endsRead = (error: StarlingError) => Boolean(isRead) && isConclusive(error);
       const endsRequest = (error: StarlingError) => endsRead(error) || (Boolean(hasFallback) && error.code === "precondition");
@@ -191,14 +191,14 @@ export class Steering {
    * because a node that serves no data may still send one. The attempt that follows does.
    */
   async prepare<T>(
-    endpoint: Endpoint, history: History, signal: AbortSignal | undefined, send: (signal?: AbortSignal) => Promise<T>,
+    endpoint: Endpoint, history: History, signal: Signal | undefined, send: (signal?: Signal) => Promise<T>,
   ): Promise<T> {
     if (!this.#canSteer) return send(signal);
     const latency = this.#reads.single;
     const monitor = new Monitor(endpoint, latency);
     const scope = new Scope(signal);
     monitor.noteSent();
-    const pending = send(scope.signal);
+    const pending = send(scope);
     if (await this.#awaitSilence(pending, history, () => this.#claimRetry(monitor, latency, history, {}))) {
       scope.abort(new Error("no response yet, and another node is available"));
     }
@@ -218,19 +218,23 @@ export class Steering {
   }
 
   /** Returns true when `claim` allows a retry, and false if the request ends first or has no attempt left. */
-  async #awaitSilence(pending: Promise<unknown>, history: History, claim: () => number): Promise<boolean> {
+  #awaitSilence(pending: Promise<unknown>, history: History, claim: () => number): Promise<boolean> | false {
     if (history.attempts >= this.options.maxAttempts) return false;
-    let timer: ReturnType<typeof setTimeout> | undefined;
-    const silence = new Promise<boolean>((resolve) => {
+    return new Promise((resolve) => {
+      let timer: ReturnType<typeof setTimeout> | undefined;
+      const stop = () => {
+        clearTimeout(timer);
+        resolve(false);
+      };
       const check = () => {
         const wait = claim();
         if (wait === 0) resolve(true);
         // After the event loop was blocked, timers run before the responses that have arrived. The second timer lets those go first.
         else timer = setTimeout(() => (timer = setTimeout(check, 0)), wait);
       };
+      pending.then(stop, stop);
       check();
     });
-    return Promise.race([pending.then(() => false, () => false), silence]).finally(() => clearTimeout(timer));
   }
 }
 

@@ -4,28 +4,57 @@ export function backoffDelay(failures: number): number {
 }
 
 /** Waits for the given time, or until the signal aborts. */
-export async function sleep(milliseconds: number, signal?: AbortSignal): Promise<void> {
+export async function sleep(milliseconds: number, signal?: Signal): Promise<void> {
   if (milliseconds <= 0) return;
   const deadline = new Deadline(milliseconds, signal);
   await deadline.ended;
   deadline.close();
 }
 
-/** A signal that aborts on request, or together with the caller's signal. */
-export class Scope {
-  readonly #controller = new AbortController();
-  readonly signal = this.#controller.signal;
-  readonly #parent?: AbortSignal;
+/** The part of AbortSignal that the client uses. */
+export interface Signal {
+  readonly aborted: boolean;
+  readonly reason: unknown;
+  addEventListener(type: "abort", listener: () => void): void;
+  removeEventListener(type: "abort", listener: () => void): void;
+}
+
+/** A signal that aborts on request, or together with its parent. An AbortController would cost more than the rest of a small request. */
+export class Scope implements Signal {
+  aborted = false;
+  reason: unknown;
+  #listeners: (() => void)[] = [];
+  #controller?: AbortController;
+  readonly #parent?: Signal;
   readonly #follow = () => this.abort(this.#parent?.reason);
 
-  constructor(parent?: AbortSignal) {
+  constructor(parent?: Signal) {
     this.#parent = parent;
     parent?.addEventListener("abort", this.#follow);
     if (parent?.aborted) this.#follow();
   }
 
-  abort(reason?: unknown): void {
-    this.#controller.abort(reason);
+  /** An AbortSignal that follows this scope, for fetch. */
+  get signal(): AbortSignal {
+    this.#controller ??= new AbortController();
+    if (this.aborted) this.#controller.abort(this.reason);
+    return this.#controller.signal;
+  }
+
+  addEventListener(_: "abort", listener: () => void): void {
+    this.#listeners.push(listener);
+  }
+
+  removeEventListener(_: "abort", listener: () => void): void {
+    this.#listeners = this.#listeners.filter((other) => other !== listener);
+  }
+
+  abort(reason: unknown = new Error("the request is no longer needed")): void {
+    if (this.aborted) return;
+    this.aborted = true;
+    this.reason = reason;
+    this.#controller?.abort(reason);
+    for (const listener of this.#listeners) listener();
   }
 
   close(): void {
@@ -35,20 +64,26 @@ export class Scope {
 
 /** A scope that also aborts after a time limit. */
 export class Deadline extends Scope {
-  readonly ended = new Promise<void>((resolve) => {
-    if (this.signal.aborted) resolve();
-    else this.signal.addEventListener("abort", () => resolve());
-  });
+  /** Whether the time limit has passed. */
+  isExpired = false;
   #timer?: ReturnType<typeof setTimeout>;
 
-  constructor(milliseconds: number, parent?: AbortSignal) {
+  constructor(milliseconds: number, parent?: Signal) {
     super(parent);
     this.restart(milliseconds);
   }
 
+  /** Resolves when the scope aborts. */
+  get ended(): Promise<void> {
+    return new Promise((resolve) => (this.aborted ? resolve() : this.addEventListener("abort", resolve)));
+  }
+
   restart(milliseconds: number): void {
     this.pause();
-    this.#timer = setTimeout(() => this.abort(new Error(`no response within ${milliseconds} ms`)), milliseconds);
+    this.#timer = setTimeout(() => {
+      this.isExpired = true;
+      this.abort(new Error(`no response within ${milliseconds} ms`));
+    }, milliseconds);
   }
 
   pause(): void {
@@ -99,7 +134,7 @@ export class Clock {
   }
 
   /** Records the Date header of a response that has just arrived. A missing header confirms the current estimate. */
-  observe(url: string, date: string | null, roundTrip: number): void {
+  observe(url: string, date: string | null | undefined, roundTrip: number): void {
     if (roundTrip > MAX_ROUND_TRIP) return;
     this.#dropStaleSamples();
     const time = this.local();
@@ -126,10 +161,26 @@ export class Clock {
 
   /** Returns a UUIDv7. */
   createWriteId(): string {
-    const random = crypto.getRandomValues(new Uint8Array(10));
+    const time = Math.floor(this.now()).toString(16).padStart(12, "0");
+    const random = takeRandomBytes(10);
     random[0] = (random[0] & 0x0f) | 0x70;
     random[2] = (random[2] & 0x3f) | 0x80;
-    const hex = Math.floor(this.now()).toString(16).padStart(12, "0") + Array.from(random, (b) => b.toString(16).padStart(2, "0")).join("");
-    return hex.replace(/^(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-");
+    let id = `${time.slice(0, 8)}-${time.slice(8)}`;
+    for (let i = 0; i < random.length; i++) id += (i === 0 || i === 2 || i === 4 ? "-" : "") + HEX[random[i]];
+    return id;
   }
+}
+
+const HEX = Array.from({ length: 256 }, (_, byte) => byte.toString(16).padStart(2, "0"));
+
+/** Random bytes are fetched in bulk, because each call of getRandomValues costs several microseconds. */
+const randomBytes = new Uint8Array(1000);
+let usedRandomBytes = randomBytes.length;
+
+function takeRandomBytes(count: number): Uint8Array {
+  if (usedRandomBytes + count > randomBytes.length) {
+    crypto.getRandomValues(randomBytes);
+    usedRandomBytes = 0;
+  }
+  return randomBytes.subarray(usedRandomBytes, (usedRandomBytes += count));
 }

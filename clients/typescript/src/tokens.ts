@@ -1,6 +1,6 @@
 import { StarlingError } from "./errors.js";
 import type { ClientOptions } from "./options.js";
-import { Deadline } from "./time.js";
+import { Deadline, type Signal } from "./time.js";
 
 const CALLBACK_TIMEOUT = 30_000;
 
@@ -19,14 +19,14 @@ export class Tokens {
   }
 
   /** Returns the token, or "" if there is none. */
-  async get(signal?: AbortSignal): Promise<string> {
+  async get(signal?: Signal): Promise<string> {
     const source = this.#source;
     if (typeof source !== "function") return source?.trim() ?? "";
     if (this.#current !== undefined) return this.#current;
     const deadline = new Deadline(CALLBACK_TIMEOUT, signal);
     try {
       this.#pending ??= Promise.resolve(source());
-      const token = await Promise.race([this.#pending, deadline.ended.then(() => Promise.reject(deadline.signal.reason))]);
+      const token = await Promise.race([this.#pending, deadline.ended.then(() => Promise.reject(deadline.reason))]);
       if (/[^!-~]/.test(token.trim())) throw new Error("its result is not a token, but perhaps an error page");
       return (this.#current = token.trim());
     } catch (cause) {

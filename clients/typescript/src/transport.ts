@@ -1,11 +1,14 @@
 import { type Answer, RetryLog } from "./confirm.js";
 import { formatDuration, formatQuery, parseDuration, type Query, toBytes } from "./encoding.js";
 import { badRequest, convertNetworkError, parseError, readErrorBody, StarlingError } from "./errors.js";
+import { FetchSender, type HttpResponse, type Observer, type ResponseHeaders, type Sender, trimSpaces } from "./http.js";
+import { findNodeSender } from "./node/sender.js";
 import type { ClientOptions, WriteOptions } from "./options.js";
 import { type Endpoint, Pool, type Roster } from "./pool.js";
 import { detectSizeLimit, isFragilePath, PATH_PROBES } from "./proxies.js";
+import { ReadFirstBuckets } from "./readfirst.js";
 import { type History, LARGE_BODY, type Monitor, Steering, type Traits } from "./steering.js";
-import { backoffDelay, Clock, Deadline, sleep } from "./time.js";
+import { backoffDelay, Clock, Deadline, Scope, type Signal, sleep } from "./time.js";
 import { isDerived, Tokens } from "./tokens.js";
 
 /** The cluster's default time limit for a request, and how much longer the client waits. */
@@ -22,6 +25,8 @@ const MIN_BYTES_PER_MILLISECOND = 8;
 const MAX_UPLOAD_TIME = 120_000;
 const SESSION = "x-starling-session";
 export const CONTEXT = "x-starling-context";
+
+const decoder = new TextDecoder();
 
 // A browser silently resends a request if a reused connection breaks. The client then cannot promise that an attempt is the
 // first, nor conclude from a failure of the cluster that nothing was written.
@@ -61,6 +66,7 @@ export interface Transport {
   readonly clock: Clock;
   readonly attempts: number;
   readonly onRetry: (error: StarlingError) => void;
+  readonly readFirst: ReadFirstBuckets;
   /** Makes the next request call the token function, if this token is still the current one. */
   readonly discardToken: (token: string) => void;
   send(request: Request): Promise<Reply>;
@@ -68,17 +74,23 @@ export interface Transport {
 
 /** A response, and the history of the request that led to it. */
 export class Reply {
-  body = new Uint8Array();
+  readonly status: number;
+  readonly headers: ResponseHeaders;
+  readonly body: Uint8Array<ArrayBuffer>;
   /** The receiver must close the deadline and cancel the reader. */
   stream?: { reader: ReadableStreamDefaultReader<Uint8Array>; deadline: Deadline };
 
-  constructor(readonly status: number, readonly headers: Headers, readonly endpoint: Endpoint, readonly call: Call) {}
+  constructor({ status, headers, body }: HttpResponse, readonly endpoint: Endpoint, readonly call: Call) {
+    this.status = status;
+    this.headers = headers;
+    this.body = body;
+  }
 
   /** Parses the body. If fields are given, it must have one of them, which a proxy's own JSON would lack. */
   json<T>(...fields: string[]): T {
     let parsed: T;
     try {
-      parsed = JSON.parse(new TextDecoder().decode(this.body));
+      parsed = JSON.parse(decoder.decode(this.body));
     } catch {
       throw this.reject("is not JSON");
     }
@@ -117,7 +129,7 @@ export function isShortfall({ code }: StarlingError): boolean {
 class Call implements History {
   readonly tried: Endpoint[] = [];
   /** The times before which endpoints have asked, with Retry-After, not to get this request again. */
-  readonly notBefore = new Map<Endpoint, number>();
+  notBefore?: Map<Endpoint, number>;
   attempts = 0;
   /** The number of attempts that may have reached a node. */
   sent: number;
@@ -225,8 +237,10 @@ export class HttpTransport implements Transport {
   readonly clock: Clock;
   readonly attempts: number;
   readonly onRetry: (error: StarlingError) => void;
+  readonly readFirst = new ReadFirstBuckets();
   readonly discardToken = (token: string): void => void this.#tokens.discard(token);
-  readonly #fetch: NonNullable<ClientOptions["fetch"]>;
+  readonly #fetch: FetchSender;
+  readonly #sender: Sender;
   readonly #pool: Pool;
   readonly #steering: Steering;
   readonly #tokens: Tokens;
@@ -237,28 +251,25 @@ export class HttpTransport implements Transport {
     this.attempts = options.attempts ?? 8;
     if (!(this.attempts >= 1)) throw badRequest("attempts must be at least 1");
     this.onRetry = options.onRetry ?? (() => {});
-    // Browsers refuse to run fetch as a method of another object.
-    this.#fetch = (url, init) => (options.fetch ?? fetch)(url, init);
+    this.#fetch = new FetchSender(options.fetch);
+    this.#sender = (options.fetch || inBrowser ? undefined : findNodeSender()) ?? this.#fetch;
     this.#pool = new Pool(endpoints, options.allowTokenOverHttp === true);
     this.#steering = new Steering(this.#pool, {
       isEnabled: options.steering ?? true,
       maxAttempts: this.attempts,
-      sendProbe: async (endpoint, limit) => {
-        const call = new Call({ method: "GET", path: "/readyz", headers: { prefer: "allow-full" }, options: {} });
-        return (await this.#exchange(endpoint, call, { limit })).status;
-      },
+      sendProbe: (endpoint, limit) => this.#sendProbe(endpoint, limit),
     });
     this.#tokens = new Tokens(options.token);
     this.#discovery = options.discovery ?? !(inBrowser || options.fetch || this.#pool.isSecure);
   }
 
   /** Sends a request until it succeeds, fails permanently, has no attempts left, or is aborted. */
-  async send(request: Request): Promise<Reply> {
+  send(request: Request): Promise<Reply> {
     this.#steering.noteRequest();
     return this.#makeAttempts(new Call(request), request.options.signal);
   }
 
-  async #makeAttempts(call: Call, signal?: AbortSignal): Promise<Reply> {
+  async #makeAttempts(call: Call, signal?: Signal): Promise<Reply> {
     while (!signal?.aborted) {
       call.attempts++;
       try {
@@ -277,17 +288,18 @@ export class HttpTransport implements Transport {
     throw call.recordFailure(new StarlingError("aborted", "the request was aborted", { cause: signal?.reason }));
   }
 
-  async #attempt(call: Call, signal?: AbortSignal): Promise<Reply> {
+  async #attempt(call: Call, signal?: Signal): Promise<Reply> {
     const { write, options } = call.request;
     this.#steering.probeSilent();
     const token = await this.#tokens.get(signal);
     const endpoint = await this.#chooseEndpoint(call, token, signal);
-    await sleep(Math.max(endpoint.busyUntil, call.notBefore.get(endpoint) ?? 0) - performance.now(), signal);
+    const delay = Math.max(endpoint.busyUntil, call.notBefore?.get(endpoint) ?? 0) - performance.now();
+    if (delay > 0) await sleep(delay, signal);
     if (write && call.sent === 0 && !options.writeId) await this.#calibrateClock(endpoint, call, signal);
     if (isFragilePath(call.request.path)) await this.#checkPaths(endpoint, call, signal);
     if (write === "header") call.writeId ??= this.clock.createWriteId();
     const limit = parseDuration(options.timeout ?? DEFAULT_TIMEOUT) + GRACE;
-    return this.#race(endpoint, call, { token, limit, signal });
+    return await this.#race(endpoint, call, { token, limit, signal });
   }
 
   /** Sends an attempt, and starts the remaining ones beside it if its node stays silent. */
@@ -298,7 +310,7 @@ export class HttpTransport implements Transport {
     /** The success of an overtaken attempt that was numbered 1. See confirm.ts. */
     let applied: Reply | undefined;
     let confirming: Promise<void> | undefined;
-    const send = async (signal?: AbortSignal, monitor?: Monitor) => {
+    const send = async (signal?: Signal, monitor?: Monitor) => {
       const reply = await (first = this.#sendTracked(endpoint, call, { ...exchange, signal, monitor }));
       if (!retries || !rest) return reply;
       applied = reply;
@@ -306,7 +318,7 @@ export class HttpTransport implements Transport {
       await (confirming = retries.confirm(reply, sendConfirmation, rest));
       return reply;
     };
-    const retry = (signal: AbortSignal, isHedge: boolean) => {
+    const retry = (signal: Signal, isHedge: boolean) => {
       const error = call.recordOvertaken(endpoint);
       if (!isHedge) this.onRetry(error);
       call.retries = retries ?? call.retries;
@@ -343,7 +355,7 @@ export class HttpTransport implements Transport {
         return reply;
       }
       const notBefore = performance.now() + Math.min(MAX_RETRY_AFTER, 1000 * Number(reply.headers.get("retry-after")) || 0);
-      call.notBefore.set(endpoint, notBefore);
+      (call.notBefore ??= new Map()).set(endpoint, notBefore);
       // Other errors concern one key or one token, so other requests need not wait.
       if (error.code === "overloaded" || error.code === "not_ready") endpoint.busyUntil = notBefore;
 
@@ -365,7 +377,7 @@ export class HttpTransport implements Transport {
   }
 
   /** Learns the cluster's time before a write, because its ID cannot be replaced once an attempt has got no response. */
-  async #calibrateClock(endpoint: Endpoint, call: Call, signal?: AbortSignal): Promise<void> {
+  async #calibrateClock(endpoint: Endpoint, call: Call, signal?: Signal): Promise<void> {
     if (this.clock.needsSample(endpoint.url)) {
       await this.#steering.prepare(endpoint, call, signal, (signal) => this.#sendPublic(endpoint, "/livez", signal));
     }
@@ -375,7 +387,7 @@ export class HttpTransport implements Transport {
   }
 
   /** Sends an auxiliary request that needs no token. Like any response, its response calibrates the clock. */
-  async #sendPublic(endpoint: Endpoint, path: string, signal?: AbortSignal, limit = DEFAULT_TIMEOUT + GRACE): Promise<Reply> {
+  async #sendPublic(endpoint: Endpoint, path: string, signal?: Signal, limit = DEFAULT_TIMEOUT + GRACE): Promise<Reply> {
     try {
       return await this.#exchange(endpoint, new Call({ method: "GET", path, options: {} }), { limit, signal });
     } catch (error) {
@@ -384,8 +396,21 @@ export class HttpTransport implements Transport {
     }
   }
 
+  /** Returns the status of /readyz. */
+  async #sendProbe(endpoint: Endpoint, limit: number): Promise<number> {
+    const call = new Call({ method: "GET", path: "/readyz", headers: { prefer: "allow-full" }, options: {} });
+    let hasPassed = false;
+    try {
+      const { status } = await this.#exchange(endpoint, call, { limit });
+      hasPassed = status < 500;
+      return status;
+    } finally {
+      if (!hasPassed) this.#sender.noteFailedProbe?.(endpoint);
+    }
+  }
+
   /** Throws unless paths reach the node unchanged. */
-  async #checkPaths(endpoint: Endpoint, call: Call, signal?: AbortSignal): Promise<void> {
+  async #checkPaths(endpoint: Endpoint, call: Call, signal?: Signal): Promise<void> {
     if (performance.now() < endpoint.keepsPathsUntil) return;
     for (const path of PATH_PROBES) {
       const error = findError(await this.#steering.prepare(endpoint, call, signal, (signal) => this.#sendPublic(endpoint, path, signal)));
@@ -397,7 +422,7 @@ export class HttpTransport implements Transport {
     endpoint.keepsPathsUntil = performance.now() + PATH_CHECK_INTERVAL;
   }
 
-  async #chooseEndpoint(call: Call, token: string, signal?: AbortSignal): Promise<Endpoint> {
+  async #chooseEndpoint(call: Call, token: string, signal?: Signal): Promise<Endpoint> {
     const discover = this.#discovery && !isDerived(token);
     for (const spare of discover ? this.#pool.listSpares(call.tried) : []) {
       call.tried.push(spare);
@@ -413,10 +438,10 @@ export class HttpTransport implements Transport {
   }
 
   /** Fetches the member list from an endpoint if that is due. It returns an error if the endpoint must not be used. */
-  async #fetchRoster(endpoint: Endpoint, call: Call, token: string, signal?: AbortSignal): Promise<StarlingError | undefined> {
+  async #fetchRoster(endpoint: Endpoint, call: Call, token: string, signal?: Signal): Promise<StarlingError | undefined> {
     if (!this.#pool.claimRoster(endpoint)) return;
     const lookup = new Call({ method: "GET", path: "/cluster", headers: { prefer: "return=minimal" }, options: {} });
-    const send = (signal?: AbortSignal) => this.#exchange(endpoint, lookup, { token, limit: ROSTER_TIMEOUT, signal });
+    const send = (signal?: Signal) => this.#exchange(endpoint, lookup, { token, limit: ROSTER_TIMEOUT, signal });
     let roster: Roster = {};
     try {
       const reply = await this.#steering.prepare(endpoint, call, signal, send);
@@ -437,34 +462,41 @@ export class HttpTransport implements Transport {
 
   /** Sends one HTTP request, and reads its response. The time limit starts again whenever a part of the response arrives. */
   async #exchange(endpoint: Endpoint, call: Call, { token = "", limit, signal, monitor }: Exchange): Promise<Reply> {
-    const { method, path, query, stream, write, session, options: { n, r, w, sync, timeout } } = call.request;
+    const { method, path, stream, session } = call.request;
     if (signal?.aborted) throw new StarlingError("aborted", "the request was aborted");
-    const url = `${endpoint.url}/v1${path}${formatQuery({ n, r, ...(write && { w, sync }), timeout: formatDuration(timeout), ...query })}`;
+    const { body } = call;
     const headers = buildHeaders(call, endpoint.getsToken ? token : "");
-    const body = call.body as Uint8Array<ArrayBuffer> | undefined;
+    const request = { method, address: endpoint, path, query: buildQuery(call.request), headers, body, stream };
     const deadline = new Deadline(limit, signal);
     const began = performance.now();
+    const observer: Observer = {
+      noteHeaders: (status, headers) => {
+        const roundTrip = performance.now() - began;
+        monitor?.noteStatus(status, roundTrip);
+        this.clock.observe(endpoint.url, headers.get("date"), roundTrip);
+        // Concurrent requests may finish in any order, so the largest token counts.
+        const received = session && headers.get(SESSION);
+        if (received && received > session.token) session.token = received;
+      },
+      noteProgress: (size) => {
+        deadline.restart(limit);
+        monitor?.noteProgress(size);
+      },
+    };
     let reply: Reply | undefined;
     try {
       call.sent++;
       monitor?.noteSent();
-      const pending = this.#fetch(url, { method, headers, body, signal: deadline.signal, redirect: "manual", cache: "no-store" });
+      const pending = this.#sender.send(request, deadline, observer);
       const size = body?.length ?? 0;
       const response = await (size > LARGE_BODY ? this.#awaitUpload(pending, { endpoint, call, size, deadline, limit }) : pending);
-      monitor?.noteStatus(response.status, performance.now() - began);
-      this.clock.observe(endpoint.url, response.headers.get("date"), performance.now() - began);
-      // Concurrent requests may finish in any order, so the largest token counts.
-      const received = response.headers.get(SESSION) ?? "";
-      if (session && received > session.token) session.token = received;
-      reply = new Reply(response.status, response.headers, endpoint, call);
-      if (stream && response.ok && response.body) reply.stream = { reader: response.body.getReader(), deadline };
-      else reply.body = await readBody(response, (size) => {
-        deadline.restart(limit);
-        monitor?.noteProgress(size);
-      });
+      reply = new Reply(response, endpoint, call);
+      if (response.reader) reply.stream = { reader: response.reader, deadline };
       return reply;
     } catch (cause) {
       const error = cause instanceof StarlingError && cause.status === 413 ? cause : convertNetworkError(endpoint.url, cause);
+      // The reason for an abort can be the error of another request, which says nothing about this one.
+      if (deadline.aborted) error.outcome = "unknown";
       if (!signal?.aborted && error.code === "unreachable") endpoint.markFailed();
       if (error.outcome === "not_applied") call.noteUnsent();
       throw error;
@@ -475,21 +507,20 @@ export class HttpTransport implements Transport {
   }
 
   /**
-   * Waits for the response to a large request. fetch does not report the progress of an upload, so the first attempt continues
+   * Waits for the response to a large request. The progress of an upload is not known, so the first attempt continues
    * while the endpoint responds to other requests. Retries skip that test, because the upload itself may hold those requests up.
    */
-  async #awaitUpload(pending: Promise<Response>, { endpoint, call, size, deadline, limit }: Upload): Promise<Response> {
-    const { signal } = deadline;
-    const finished = new AbortController();
-    const checkEndpoint = () => this.#sendPublic(endpoint, "/livez", finished.signal).catch((error) => {
-      if (!finished.signal.aborted) deadline.abort(error);
+  async #awaitUpload(pending: Promise<HttpResponse>, { endpoint, call, size, deadline, limit }: Upload): Promise<HttpResponse> {
+    const finished = new Scope();
+    const checkEndpoint = () => this.#sendPublic(endpoint, "/livez", finished).catch((error) => {
+      if (!finished.aborted) deadline.abort(error);
     });
     const timer = call.attempts === 1 ? setInterval(checkEndpoint, limit / 2) : undefined;
     deadline.restart(limit + Math.min(MAX_UPLOAD_TIME, Math.ceil(size / MIN_BYTES_PER_MILLISECOND)));
     try {
       return await pending;
     } catch (cause) {
-      const send = (init: RequestInit) => this.#fetch(`${endpoint.url}/v1/livez`, { ...init, signal });
+      const send = (init: RequestInit) => this.#fetch.fetch(`${endpoint.url}/v1/livez`, { ...init, signal: deadline.signal });
       if (!inBrowser || call.attempts < this.attempts || !(await detectSizeLimit(send, size))) throw cause;
       const message = `a proxy at ${endpoint.url} refuses a body of ${size} bytes: raise its limit, such as client_max_body_size`;
       throw new StarlingError("too_large", message, { status: 413, outcome: "unknown", cause });
@@ -504,7 +535,7 @@ export class HttpTransport implements Transport {
 interface Exchange {
   limit: number;
   token?: string;
-  signal?: AbortSignal;
+  signal?: Signal;
   monitor?: Monitor;
 }
 
@@ -517,50 +548,34 @@ interface Upload {
   limit: number;
 }
 
-/** Reads a response's body. `onProgress` receives its size, as far as that is known. */
-async function readBody(response: Response, onProgress: (size: number) => void): Promise<Uint8Array<ArrayBuffer>> {
-  const announced = Number(response.headers.get("content-length")) || 0;
-  onProgress(announced);
-  // Some replacements for fetch have no web streams.
-  const reader = response.body?.getReader?.();
-  if (!reader) return new Uint8Array(await response.arrayBuffer());
-  const chunks: Uint8Array[] = [];
-  let size = 0;
-  for (let part = await reader.read(); !part.done; part = await reader.read()) {
-    chunks.push(part.value);
-    size += part.value.length;
-    onProgress(Math.max(announced, size));
-  }
-  const body = new Uint8Array(size);
-  let offset = 0;
-  for (const chunk of chunks) {
-    body.set(chunk, offset);
-    offset += chunk.length;
-  }
-  return body;
-}
-
 function findError({ status, body, call }: Reply): StarlingError | undefined {
   if ((status >= 200 && status <= 300) || status === 304) return;
-  return parseError(status, readErrorBody(status, new TextDecoder().decode(body)), call.request.write !== undefined);
+  return parseError(status, readErrorBody(status, decoder.decode(body)), call.request.write !== undefined);
 }
 
-function buildHeaders({ request, writeId, sessionToken, nextNumber }: Call, token: string): Headers {
-  const headers = new Headers();
-  for (const [name, value] of Object.entries({
-    accept: request.stream ? "text/event-stream" : "application/json",
-    authorization: token ? `Bearer ${token}` : undefined,
-    "content-type": request.json === undefined ? undefined : "application/json",
-    "x-starling-write-id": writeId,
-    "x-starling-attempt": nextNumber?.toString(),
-    [SESSION]: sessionToken ?? request.session?.token,
-    ...request.headers,
-  })) {
-    if (value === undefined) continue;
-    if (!/^[\w!#$%&'*+.^`|~-]+$/.test(name) || /[^ -~\x80-\xff]/.test(value)) {
-      throw badRequest(`header "${name}" has characters that HTTP cannot carry: encode them`);
-    }
-    headers.append(name, value);
-  }
+function buildQuery({ query, write, options: { n, r, w, sync, timeout } }: Request): string {
+  return formatQuery({ n, r, w: write && w, sync: write && sync, timeout: formatDuration(timeout), ...query });
+}
+
+function buildHeaders({ request, writeId, sessionToken, nextNumber }: Call, token: string): string[] {
+  const headers = ["accept", request.stream ? "text/event-stream" : "application/json"];
+  if (token) addHeader(headers, "authorization", `Bearer ${token}`);
+  if (request.json !== undefined) headers.push("content-type", "application/json");
+  if (nextNumber !== undefined) headers.push("x-starling-attempt", String(nextNumber));
+  addHeader(headers, "x-starling-write-id", writeId);
+  addHeader(headers, SESSION, sessionToken ?? request.session?.token);
+  for (const name in request.headers) addHeader(headers, name, request.headers[name]);
   return headers;
+}
+
+/** Adds a header as the class Headers would: without surrounding spaces, and joined with an earlier one of the same name. */
+function addHeader(headers: string[], name: string, value?: string): void {
+  if (value === undefined) return;
+  if (!/^[\w!#$%&'*+.^`|~-]+$/.test(name) || /[^ -~\x80-\xff]/.test(value)) {
+    throw badRequest(`header "${name}" has characters that HTTP cannot carry: encode them`);
+  }
+  const [lowerName, text] = [name.toLowerCase(), trimSpaces(String(value))];
+  const earlier = headers.findIndex((other, i) => i % 2 === 0 && other === lowerName);
+  if (earlier < 0) headers.push(lowerName, text);
+  else headers[earlier + 1] += `, ${text}`;
 }

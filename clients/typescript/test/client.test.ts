@@ -400,3 +400,58 @@ test("a proxy's hidden limit on bodies is distinguished from an outage", async (
   assert.equal(await detect((isSmall) => isSmall), false);
   assert.equal(await detect((_, isOpaque) => isOpaque), false);
 });
+
+const isReadAtNode = ({ url }: Sent) => url.searchParams.get("overwrite") === "read";
+/** Describes each request of a put, and forgets it. */
+const takeSteps = (sent: Sent[]) => sent.splice(0).map((r) => (isReadAtNode(r) ? "replace" : r.body ? "write" : "read")).join(" ");
+
+test("a put is one request, unless its options or its size need a read of its own", async () => {
+  const { bucket, sent } = connect(({ body }) => (body ? written() : found()));
+  for (const options of [{}, { w: "all" }, { ttl: 1000, sync: false, overwrite: false }, { context: "*" }] as const) {
+    await bucket.put("k", "v", options);
+    assert.equal(sent[0].headers.get("x-starling-context"), null);
+    assert.equal(takeSteps(sent), "replace");
+  }
+  for (const options of [{ r: 1 }, { n: 3 }, { w: 2 }, { sloppy: true }, { ifMatch: "*" }, { ifNoneMatch: "e" }, { writeId: "id" }]) {
+    await bucket.put("k", "v", options);
+    assert.equal(takeSteps(sent), "read write");
+  }
+  await bucket.put("k", new Uint8Array(32 * 1024 + 1));
+  assert.equal(takeSteps(sent), "read write");
+});
+
+test("a bucket whose node refuses to read for a put is remembered for a minute", async (t) => {
+  let now = 0;
+  t.mock.method(performance, "now", () => now);
+  for (const [status, code] of [[428, "context_required"], [400, "bad_request"]] as const) {
+    const { client, bucket, sent } = connect((r) => (isReadAtNode(r) ? failure(status, code) : r.body ? written() : found()));
+    const steps = [];
+    for (const [pause, each] of [[0, bucket], [59_000, client.session().bucket("b")], [0, client.bucket("c")], [1000, bucket]] as const) {
+      now += pause;
+      await each.put("k", "v");
+      steps.push(takeSteps(sent));
+    }
+    assert.deepEqual(steps, ["replace read write", "read write", "replace read write", "replace read write"]);
+  }
+});
+
+test("a put keeps its write ID and its doubt if the refusal follows a lost response", async () => {
+  for (const rest of [[failure(403, "lacks_role")], [found(), failure(403, "lacks_role")]]) {
+    const replies = [failure(504, "timeout"), failure(428, "context_required"), ...rest, written()];
+    const { bucket, sent } = connect(() => replies.shift()!);
+    const error: StarlingError = await bucket.put("k", "v").then(() => assert.fail(), (error) => error);
+    const writeId = sent[0].headers.get("x-starling-write-id");
+    assert.deepEqual([error.code, error.outcome, error.writeId], ["lacks_role", "unknown", writeId]);
+    if (rest.length === 2) assert.deepEqual(["write-id", "attempt"].map((name) => sent[3].headers.get(`x-starling-${name}`)), [writeId, null]);
+    await bucket.put("k", "v");
+    assert.ok(isReadAtNode(sent.at(-1)!), "a failed fallback was remembered");
+  }
+});
+
+test("the repetition of a failed put still replaces the key's values", async () => {
+  const replies = [failure(504, "timeout"), found(), written()];
+  const { bucket, sent } = connect(() => replies.shift()!, { attempts: 1 });
+  const { writeId, context }: StarlingError = await bucket.put("k", "v").then(() => assert.fail(), (error) => error);
+  await bucket.put("k", "v", { writeId, context });
+  assert.deepEqual(["write-id", "context"].map((name) => sent[2].headers.get(`x-starling-${name}`)), [writeId, "c"]);
+});
