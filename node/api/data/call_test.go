@@ -46,7 +46,7 @@ func TestKeyParams(t *testing.T) {
 
 func TestKeyParamsRefuses(t *testing.T) {
 	for _, c := range []struct{ query, message string }{
-		{"x=1", `unknown parameter "x": this route accepts n, r, w, sloppy, timeout, sync, hedge, trace, overwrite`},
+		{"x=1", `unknown parameter "x": this route accepts n, r, w, sloppy, timeout, sync, hedge, trace, ttl, overwrite`},
 		{"N=3", `unknown parameter "N"`},
 		{"monotonic=true", `unknown parameter "monotonic"`},
 		{"&", `unknown parameter ""`},
