@@ -257,8 +257,15 @@ func (a *attempt) buildRequest(token vclock.Token) func(*coordinator.Coordinator
 	}
 	if r.Kind == plan.Read {
 		get := coordinator.Get{Key: a.put.Key, Options: a.put.Options, Floor: token.Floor, FloorReap: token.Reap}
+		groupsReads := a.client.w.plan.GroupsReads
 		return func(c *coordinator.Coordinator) (res result) {
-			res.read, res.err = c.Get(context.Background(), get)
+			shared := coordinator.SharedGet{Get: get}
+			if groupsReads {
+				c.GetAll(context.Background(), []*coordinator.SharedGet{&shared}, func([]*coordinator.SharedGet) {})
+			}
+			if res.read = shared.Result; !shared.Done {
+				res.read, res.err = c.Get(context.Background(), shared.Get)
+			}
 			return res
 		}
 	}

@@ -97,6 +97,7 @@ func drawFromFlags(t *testing.T, seed uint64) []plan.Plan {
 	if *devicesFlag {
 		basic, mixed = basic.WithDevices(), mixed.WithDevices()
 		basic.IsPaced, mixed.IsPaced = seed%2 == 1, seed%2 == 0
+		basic.GroupsReads, mixed.GroupsReads = seed%3 == 1, seed%3 == 2
 	}
 	contended := plan.DrawContended(seed)
 	isForced := *hedgeFlag || seed%5 == 4

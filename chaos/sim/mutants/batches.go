@@ -69,6 +69,19 @@ func matchBugs() []plantedBug {
 	}
 }
 
+// groupedGetBugs lists bugs of the reads that arrive together on a shared connection.
+func groupedGetBugs() []plantedBug {
+	const round, getAll, asGet = "coordinator/internal/read/round.go", "coordinator/internal/read/getall.go", "a grouped read returns what Get would"
+	same, leaves := site{"./coordinator", "TestGetAllAgreesWithGet"}, site{"./coordinator", "TestGetAllLeavesUncertainReads"}
+	return []plantedBug{
+		same.plant("grouped gets: a read gets the reply of another", asGet, round, "fetched[f.first+i]", "fetched[i]"),
+		same.plant("grouped gets: different replies count as equal", asGet, getAll, "found.isUnanimous = !differ", "found.isUnanimous = !differ || true"),
+		leaves.plant("grouped gets: a replica that is catching up counts", asGet, round, "got.InSync && ", ""),
+		leaves.plant("grouped gets: a monotonic read writes nothing back", asGet, getAll, "!g.Monotonic && ", ""),
+		leaves.plant("grouped gets: an uncommitted record is shown", "a read shows only committed values", round, "!atomic || ", "true || "),
+	}
+}
+
 // logProofBugs lists bugs of reads that compare digests in a bucket that is one group.
 func logProofBugs() []plantedBug {
 	const values, fresh = "coordinator/internal/read/values.go", "a read shows every acknowledged write"

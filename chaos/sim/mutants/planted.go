@@ -58,7 +58,7 @@ func bugs() []plantedBug {
 		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(), formerRoleBugs(), recoveringRoleBugs(),
 		disasterBugs(), clientRetryBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
-		logProofBugs(), copyBugs(),
+		logProofBugs(), groupedGetBugs(), copyBugs(),
 		matchBugs(), batchBugs(), transitionBugs(), lostVoteBugs(), overwriteBugs(), largeValueBugs(), availabilityBugs(), markerBugs(),
 		cycleBugs(), pinBugs(), counterBugs(), hidingBugs(), loneWriteBugs(), decisionBugs(), hedgingBugs(),
 		earlyIDBugs(), ledgerBugs(), erasureBugs(),
@@ -140,8 +140,8 @@ func requestBugs() []plantedBug {
 		{
 			name: "a batched read asks one replica", breaks: "each key of a batch is read from r replicas",
 			file: "coordinator/internal/read/round.go",
-			old:  "pool.ReadOrder(p, here), p.RepliesNeeded(o.R)\n",
-			new:  "pool.ReadOrder(p, here), 1\n",
+			old:  "(buffer[:0], &p), p.RepliesNeeded(o.R)\n",
+			new:  "(buffer[:0], &p), 1\n",
 		},
 		{
 			name: "refusals count as acknowledgements", breaks: "w replicas hold an acknowledged write",

@@ -54,6 +54,8 @@ type Plan struct {
 	Watched bool
 	// HasDevices is true if the plan comes from [Plan.WithDevices].
 	HasDevices bool
+	// GroupsReads makes each read try the path of a shared connection first.
+	GroupsReads bool
 	// UpgradedNode is the index plus one of the node that changes its release, or 0 for none: see [Plan.WithUpgrade].
 	UpgradedNode int
 	// HomedKey selects the one key that is stored in a linearizable bucket ([HomedBucket]). It is the key's

@@ -84,11 +84,12 @@ func (rd *Reader) completeGet(ctx context.Context, round *Round, g *SharedGet) b
 	if !ok || (g.atomic && round.IsSlow) || !found.Merged.Clock.Dominates(g.Floor) {
 		return false
 	}
+	found.isUnanimous = !differ
 	var err error
 	if g.Result, err = rd.buildGetResult(ctx, g.Get, found); err != nil {
 		return false
 	}
-	if differ && len(g.Result.StaleReplicas) > 0 {
+	if len(g.Result.StaleReplicas) > 0 {
 		rd.pool.Repairs.ReportStale(ctx, g.Key, found.Plan.N)
 	}
 	return true

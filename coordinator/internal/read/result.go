@@ -37,6 +37,7 @@ type Result struct {
 
 	FromHome    bool   // the result is linearizable, because its only reply is from the key's leader
 	isConfirmed bool   // [Reader.ConfirmCommit] has succeeded
+	isUnanimous bool   // all replies are known to have the digest of Merged, which saves comparing them
 	checkedAt   kv.HLC // the time at which [Result.IsSettled] checked the key's expiry, or 0
 
 	duplicates Duplicates // see [Reader.cancelDuplicates]
@@ -108,6 +109,9 @@ func (res *Result) straddlesCollection() bool {
 // StaleOwners returns the replicas whose records lack part of the merged record. It omits nodes that need not
 // store the key: if the key was written with n=2 and is read with n=3, the third node is not stale.
 func (res *Result) StaleOwners() []kv.NodeID {
+	if res.isUnanimous {
+		return nil
+	}
 	var ids []kv.NodeID
 	for _, r := range res.Replies {
 		if r.Err == nil && r.From == r.Owner && !r.Record.Covers(res.Merged) && res.Plan.Keeps(r.From, res.Merged) {

@@ -27,6 +27,7 @@ type Round struct {
 	rd      *Reader
 	size    int // the expected number of keys
 	fetches []*nodeFetch
+	ranked  []kv.NodeID   // the replicas of the keys so far, best first
 	wake    chan struct{} // signaled whenever one of the calls changes its state
 }
 
@@ -61,17 +62,17 @@ func (rd *Reader) NewRound(size int) Round { return Round{rd: rd, size: size} }
 func (r *Round) Add(rec *trace.Recorder, k *RoundKey, key kv.Key, o *message.Options, query *message.ItemQuery, nearbyOnly bool) bool {
 	pool := r.rd.pool
 	p, err := pool.ChooseReplicas(key, *o)
-	if err != nil || o.R.ByZone() || p.CheckCount("r", o.R) != nil {
+	if err != nil || len(p.Groups) > 1 || o.R.ByZone() || p.CheckCount("r", o.R) != nil {
 		return false
 	}
-	here := pool.Locality(p.View)
-	owners, need := pool.ReadOrder(p, here), p.RepliesNeeded(o.R)
+	var buffer [kv.MaxN]kv.NodeID
+	owners, need := r.appendReadOrder(buffer[:0], &p), p.RepliesNeeded(o.R)
 	isDistant := func(id kv.NodeID) bool { return id != pool.Self && deadline.IsDistant(pool.RoundTrip(id)) }
-	if len(p.Groups) > 1 || len(owners) < need || (nearbyOnly && slices.ContainsFunc(owners[:need], isDistant)) {
+	if len(owners) < need || (nearbyOnly && slices.ContainsFunc(owners[:need], isDistant)) {
 		return false
 	}
 	if len(r.fetches) == 0 {
-		if suspect := pool.Latencies.NoteSkipped(owners[need:], owners[:need], here.Class); suspect != 0 {
+		if suspect := pool.Latencies.NoteSkipped(owners[need:], owners[:need], pool.Locality(p.View).Class); suspect != 0 {
 			r.rd.Probe(p, key, suspect)
 		}
 	}
@@ -83,6 +84,25 @@ func (r *Round) Add(rec *trace.Recorder, k *RoundKey, key kv.Key, o *message.Opt
 		f.keys, f.requests = append(f.keys, k), append(f.requests, message.ConditionalFetch{FetchRequest: req})
 	}
 	return true
+}
+
+// appendReadOrder appends the plan's replicas, best first. All keys of the round use one order, so that they share few calls.
+func (r *Round) appendReadOrder(dst []kv.NodeID, p *quorum.Plan) []kv.NodeID {
+	owners, known := p.Groups[0], len(r.ranked)
+	for _, id := range owners {
+		if !slices.Contains(r.ranked, id) && !p.IsMarkedDown(id) {
+			r.ranked = append(r.ranked, id)
+		}
+	}
+	if pool := r.rd.pool; len(r.ranked) > known {
+		pool.Latencies.Sort(r.ranked, pool.Locality(p.View).Class)
+	}
+	for _, id := range r.ranked {
+		if slices.Contains(owners, id) {
+			dst = append(dst, id)
+		}
+	}
+	return dst
 }
 
 // findOrAddFetch returns the fetch for a node. share is the number of keys that a node gets on average.
