@@ -44,7 +44,7 @@ func (x *Exchange) Reserve(n int) error {
 	if n <= x.reserved {
 		return nil
 	}
-	if n > maxFrameBytes && x.conn.mux != nil && x.isSafe() { // this usually spares the fetch of a large value
+	if n > maxFrameBytes && x.conn.mux != nil && x.Header.IsGet() { // this usually spares the fetch of a large value
 		return x.decline()
 	}
 	if err := x.reserveMore(n - x.reserved); err != nil {

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/starling-kv/starling/internal/base/fairshare"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -14,7 +15,7 @@ import (
 // to authenticated clients.
 func TestBudgetLowerLimit(t *testing.T) {
 	s := &Server{limits: Limits{HeldBytes: 100}}
-	guest, client := &conn{server: s}, &conn{server: s, authorized: true}
+	guest, client := &conn{server: s, memory: new(fairshare.Share)}, &conn{server: s, memory: new(fairshare.Share), authorized: true}
 	if !guest.acquireMemory(50) || guest.acquireMemory(1) || !client.acquireMemory(50) || client.acquireMemory(1) {
 		t.Errorf("%d of 100 bytes are used", s.memory.Used())
 	}
