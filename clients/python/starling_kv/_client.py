@@ -5,11 +5,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal, Self, Unpack
 
-import httpx
-
 from ._batch import Check, Delete, Get, Put, Result, run_atomic, run_batch
 from ._bucket import BaseBucket
-from ._connections import Connections, CustomTransport, LoopConnections
+from ._connections import AsyncConnections, SyncConnections
 from ._encoding import encode_text, format_duration
 from ._handles import Handle, Runner, operation
 from ._options import BatchOptions, Duration, WriteOptions
@@ -71,7 +69,7 @@ AsyncSession = BaseSession[AsyncRunner]
 class _BaseClient[R: Runner](_Store[R], ABC):
     def __init__(
         self, endpoints: str | Sequence[str], *, token: Token = None, attempts: int = 8, discovery: bool | None = None,
-        tls: ssl.SSLContext | None = None, transport: CustomTransport = None, steering: bool = True, allow_token_over_http: bool = False,
+        tls: ssl.SSLContext | None = None, steering: bool = True, allow_token_over_http: bool = False,
     ) -> None:
         """Create a client. It connects when it sends its first request.
 
@@ -79,26 +77,23 @@ class _BaseClient[R: Runner](_Store[R], ABC):
             endpoints: The addresses of nodes or proxies, as host:port or as URLs.
             token: An access token, or a function that returns one. The function is called again when its token is rejected.
             attempts: The maximum number of attempts for one request, across all nodes.
-            discovery: Whether to use the cluster's other nodes while the given ones are down. By default this is off with a
-                custom transport, and with HTTPS unless tls is set, because the nodes are then usually behind a proxy.
+            discovery: Whether to use the cluster's other nodes while the given ones are down. By default this is off with HTTPS
+                unless tls is set, because the nodes are then usually behind a proxy.
             tls: Holds the cluster's CA certificate. All endpoints must then be https:// URLs.
-            transport: Replaces the transport of httpx. It must not retry requests itself. If the client is used across forks or
-                event loops, pass a function that creates a transport.
             steering: Whether to avoid a node that has gone silent, and to repeat its pending requests at another one.
             allow_token_over_http: Sends the token to the given endpoints even over plain HTTP to another machine, where anyone on
                 the network can read it.
         """
         addresses = [endpoints] if isinstance(endpoints, str) else endpoints
         pool = Pool(addresses, allow_token_over_http)
-        if tls and (transport or not all(address.startswith("https://") for address in addresses)):
-            raise ValueError("tls would be ignored: begin every endpoint with https://, and pass no transport")
+        if tls and not all(address.startswith("https://") for address in addresses):
+            raise ValueError("tls would be ignored: begin every endpoint with https://")
         if discovery is None:
-            discovery = transport is None and (tls is not None or not pool.is_secure)
-        runner = self._create_runner(tls, transport)
-        super().__init__(runner, Transport(pool, token, attempts, discovery, Steering(pool, steering), runner.can_race))
+            discovery = tls is not None or not pool.is_secure
+        super().__init__(self._create_runner(tls), Transport(pool, token, attempts, discovery, Steering(pool, steering)))
 
     @abstractmethod
-    def _create_runner(self, tls: ssl.SSLContext | None, transport: CustomTransport) -> R: ...
+    def _create_runner(self, tls: ssl.SSLContext | None) -> R: ...
 
     def session(self, token: str | None = None) -> BaseSession[R]:
         """Start a session, or continue the one with this token. With an invalid or expired token, requests fail with "bad_session"."""
@@ -128,8 +123,8 @@ class _BaseClient[R: Runner](_Store[R], ABC):
 class Client(_BaseClient[SyncRunner]):
     """A client for one cluster. Threads and forked processes may share it."""
 
-    def _create_runner(self, tls: ssl.SSLContext | None, transport: CustomTransport) -> SyncRunner:
-        return SyncRunner(Connections(httpx.Client, tls, transport))
+    def _create_runner(self, tls: ssl.SSLContext | None) -> SyncRunner:
+        return SyncRunner(SyncConnections(tls))
 
     def close(self) -> None:
         self._runner.close()
@@ -144,8 +139,8 @@ class Client(_BaseClient[SyncRunner]):
 class AsyncClient(_BaseClient[AsyncRunner]):
     """A client for one cluster, for asyncio. Event loops may share it. A write that is cancelled may still be applied."""
 
-    def _create_runner(self, tls: ssl.SSLContext | None, transport: CustomTransport) -> AsyncRunner:
-        return AsyncRunner(LoopConnections(tls, transport))
+    def _create_runner(self, tls: ssl.SSLContext | None) -> AsyncRunner:
+        return AsyncRunner(AsyncConnections(tls))
 
     async def aclose(self) -> None:
         await self._runner.aclose()

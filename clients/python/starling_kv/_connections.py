@@ -1,100 +1,197 @@
-"""Keeps connections with the process and the event loop that opened them. Two users of one socket read each other's responses."""
+"""Sends each request over a shared or an ordinary connection.
+
+Connections stay with the process and the event loop that opened them, because two users of one socket would read each other's responses.
+Inherited ones are never closed, because that could disturb the parent process.
+"""
 
 import asyncio
+import functools
+import math
 import ssl
+import time
 from collections.abc import AsyncGenerator, Callable
-from typing import NamedTuple
+from concurrent.futures import Future
 
-import httpx
+from ._messages import NetworkError, Request, Response
+from ._process import Process, identify_process, run_in_thread
+from ._shared import DECLINED, Sharing
+from ._shared_async import AsyncSharedConnection
+from ._shared_sync import SharedCall, SyncSharedConnection
+lazy from ._http_async import AsyncHTTP
+lazy from ._http_sync import SyncHTTP
 
-from ._pool import is_loopback
-from ._process import Process, ProcessLock, identify_process
-
-_Transport = httpx.BaseTransport | httpx.AsyncBaseTransport
-CustomTransport = _Transport | Callable[[], _Transport] | None
-
-# Watches hold their connections, so a limit on connections would let them starve other requests.
-_LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=64)
-
-
-class _Owner(NamedTuple):
-    process: Process
-    loop: asyncio.AbstractEventLoop | None
-    is_direct: bool
-    """Ignores HTTP_PROXY. Requests to this machine carry their token unencrypted, which a proxy must not see."""
+_CLOSED = "the client has been closed: create a new one"
 
 
-class Connections[H: httpx.Client | httpx.AsyncClient]:
-    """Holds an httpx client for each owner. Inherited ones are never closed, because that could disturb the parent process."""
+def _defer_tls(tls: ssl.SSLContext | None) -> Callable[[], ssl.SSLContext]:
+    """Return a function for the TLS settings. Loading the system's certificates is slow, so that happens only if they are needed."""
+    return functools.cache(lambda: tls or ssl.create_default_context())
 
-    def __init__(self, create: Callable[..., H], tls: ssl.SSLContext | None, transport: CustomTransport) -> None:
-        self._create = create
-        self._tls = tls or (httpx.create_ssl_context() if transport is None else True)
-        self._transport = transport
-        self._has_shared_transport = transport is not None and not callable(transport)
-        self._clients: dict[_Owner, H] = {}
-        self._lock = ProcessLock()
+
+class _ProcessConnections:
+    def __init__(self, load_tls: Callable[[], ssl.SSLContext]) -> None:
+        self._http = SyncHTTP(load_tls)
+        self._sharing = Sharing(lambda address: SyncSharedConnection(address, load_tls() if address.is_tls else None))
+
+    def send(self, request: Request) -> Response | None:
+        pending, request.pending = request.pending, None
+        if pending is None and (connection := self._sharing.choose(request)):
+            pending = connection.start(request)
+        if isinstance(pending, SharedCall):
+            outcome = pending.connection.wait(pending, request.late_at)
+            if outcome is None:
+                request.pending = pending
+                return None
+            if isinstance(outcome, NetworkError):
+                raise outcome
+            self._sharing.note_outcome(request, outcome)
+            if outcome is not DECLINED:
+                request.note_progress(outcome[0])
+                return outcome
+            pending = None
+        if pending is None and request.late_at == math.inf:
+            return self._send_ordinary(request)
+        # urllib3 cannot suspend a request, so one that may become late needs a thread.
+        future: Future[Response] = pending or run_in_thread(self._send_ordinary, request)
+        try:
+            return future.result(None if request.late_at == math.inf else request.late_at - time.monotonic())
+        except TimeoutError:
+            if time.monotonic() < request.late_at:  # A signal handler has raised it.
+                raise
+            request.pending = future
+            return None
+
+    def close(self) -> None:
+        self._sharing.close()
+        self._http.close()
+
+    def _send_ordinary(self, request: Request) -> Response:
+        try:
+            response = self._http.send(request)
+        except NetworkError:
+            self._sharing.note_failure(request)
+            raise
+        self._sharing.note_outcome(request, response)
+        return response
+
+
+class SyncConnections:
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        self._load_tls = _defer_tls(tls)
+        self._processes: dict[Process, _ProcessConnections] = {}
         self._is_closed = False
 
-    def get(self, url: httpx.URL, loop: asyncio.AbstractEventLoop | None = None) -> H:
-        """Return the client for a request from this process and loop."""
-        owner = _Owner(identify_process(), None if self._has_shared_transport else loop, not self._transport and is_loopback(url))
-        with self._lock:
-            if self._is_closed:
-                raise RuntimeError("the client has been closed: create a new one")
-            if owner not in self._clients:
-                self._clients[owner] = self._open_client(owner)
-            return self._clients[owner]
-
-    def detach(self, loop: asyncio.AbstractEventLoop | None) -> list[H]:
-        """Remove the clients of a loop in this process. The caller must close them."""
-        with self._lock:
-            return [self._clients.pop(o) for o in list(self._clients) if (o.process, o.loop) == (identify_process(), loop)]
+    def send(self, request: Request) -> Response | None:
+        if self._is_closed:
+            raise RuntimeError(_CLOSED)
+        process = identify_process()
+        own = self._processes.get(process) or self._processes.setdefault(process, _ProcessConnections(self._load_tls))
+        return own.send(request)
 
     def refuse_requests(self) -> None:
         self._is_closed = True
 
-    def _open_client(self, owner: _Owner) -> H:
-        transport = self._transport
-        if self._has_shared_transport and self._clients and not isinstance(transport, httpx.MockTransport):
-            raise RuntimeError("the transport was used before this process was forked: pass a function that creates the transport")
-        return self._create(
-            verify=self._tls, transport=transport() if callable(transport) else transport, limits=_LIMITS, trust_env=not owner.is_direct
-        )
+    def close(self) -> None:
+        if own := self._processes.pop(identify_process(), None):
+            own.close()
 
 
-class LoopConnections:
-    """Closes the connections of each event loop when that loop shuts down."""
+class _LoopConnections:
+    def __init__(self, load_tls: Callable[[], ssl.SSLContext]) -> None:
+        self._http = AsyncHTTP(load_tls)
+        self._sharing = Sharing(lambda address: AsyncSharedConnection(address, load_tls() if address.is_tls else None))
 
-    def __init__(self, tls: ssl.SSLContext | None, transport: CustomTransport) -> None:
-        self._connections = Connections(httpx.AsyncClient, tls, transport)
-        self._closers: dict[asyncio.AbstractEventLoop, AsyncGenerator[None]] = {}
-
-    async def get(self, url: httpx.URL) -> httpx.AsyncClient:
-        loop = asyncio.get_running_loop()
-        if loop not in self._closers:
-            self._forget_closed_loops()
-            self._closers[loop] = self._close_at_shutdown(loop)
-            await anext(self._closers[loop])
-        return self._connections.get(url, loop)
+    async def send(self, request: Request) -> Response | None:
+        pending, request.pending = request.pending, None
+        if pending is None and (connection := self._sharing.choose(request)):
+            pending = connection.start(request)
+        elif isinstance(pending, asyncio.Task):
+            response: Response = await pending
+            return response
+        if pending is not None:
+            outcome = await pending
+            if isinstance(outcome, tuple):
+                self._sharing.note_outcome(request, outcome)
+                request.note_progress(outcome[0])
+                return outcome
+            if isinstance(outcome, NetworkError):
+                raise outcome
+            if outcome is not DECLINED:
+                request.pending = outcome
+                return None
+            self._sharing.note_outcome(request, outcome)
+        if request.late_at == math.inf:
+            return await self._send_ordinary(request)
+        task = asyncio.create_task(self._send_ordinary(request))
+        try:
+            await asyncio.wait([task], timeout=request.late_at - time.monotonic())
+        except asyncio.CancelledError:
+            await cancel_tasks([task])
+            raise
+        if task.done():
+            return task.result()
+        request.pending = task
+        return None
 
     async def aclose(self) -> None:
-        self._connections.refuse_requests()
-        if closer := self._closers.pop(asyncio.get_running_loop(), None):
-            await closer.aclose()
-        for client in self._connections.detach(None):
-            await client.aclose()
+        await cancel_tasks([connection.opening for connection in self._sharing.close()])
+        await self._http.aclose()
+        await asyncio.sleep(0)  # The loop closes aborted sockets in its next iteration.
+
+    async def _send_ordinary(self, request: Request) -> Response:
+        try:
+            response = await self._http.send(request)
+        except NetworkError:
+            self._sharing.note_failure(request)
+            raise
+        self._sharing.note_outcome(request, response)
+        return response
+
+
+class AsyncConnections:
+    """Closes the connections of each event loop when that loop shuts down."""
+
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        self._load_tls = _defer_tls(tls)
+        self._loops: dict[tuple[Process, asyncio.AbstractEventLoop], tuple[_LoopConnections, AsyncGenerator[None]]] = {}
+        self._is_closed = False
+
+    def get(self) -> _LoopConnections:
+        """Return the connections of the running loop."""
+        if self._is_closed:
+            raise RuntimeError(_CLOSED)
+        owner = identify_process(), asyncio.get_running_loop()
+        if not (entry := self._loops.get(owner)):
+            self._forget_closed_loops()
+            connections = _LoopConnections(self._load_tls)
+            self._loops[owner] = entry = connections, _close_at_shutdown(connections)
+            next(anext(entry[1]).__await__(), None)  # Starting the generator registers it with the loop.
+        return entry[0]
+
+    async def aclose(self) -> None:
+        self._is_closed = True
+        if entry := self._loops.pop((identify_process(), asyncio.get_running_loop()), None):
+            await entry[1].aclose()
 
     def _forget_closed_loops(self) -> None:
-        for loop in list(self._closers):
+        """If a loop did not shut down properly, the garbage collector closes its sockets."""
+        for process, loop in list(self._loops):
             if loop.is_closed():
-                self._connections.detach(loop)  # If the loop did not shut down properly, the garbage collector closes its sockets.
-                self._closers.pop(loop, None)
+                self._loops.pop((process, loop), None)
 
-    async def _close_at_shutdown(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None]:
-        """A loop has no hook for its shutdown, but it closes all unfinished generators then."""
-        try:
-            yield
-        finally:
-            for client in self._connections.detach(loop):
-                await client.aclose()
+
+async def _close_at_shutdown(connections: _LoopConnections) -> AsyncGenerator[None]:
+    """A loop has no hook for its shutdown, but it closes all unfinished generators then."""
+    process = identify_process()
+    try:
+        yield
+    finally:
+        if process == identify_process():
+            await connections.aclose()
+
+
+async def cancel_tasks[T](tasks: list[asyncio.Task[T]]) -> None:
+    """Cancel tasks, wait for them, and discard their errors."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

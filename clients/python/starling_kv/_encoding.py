@@ -15,13 +15,15 @@ Text = str | dict[str, str]
 
 _BINARY_FIELD = "base64:"
 _DURATION_PART = r"([0-9]+(?:\.[0-9]+)?)(ms|[dhms])"
+# Dots are encoded too, because HTTP libraries and proxies remove the segments "." and "..".
+_ESCAPES = [quote(bytes([byte]), safe="").replace(".", "%2E") for byte in range(256)]
 _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1, "ms": 0.001}
 
 
 def to_bytes(data: str | bytes) -> bytes:
     if isinstance(data, str):
-        return data.encode(errors="surrogateescape")
-    if isinstance(data, bytes | bytearray | memoryview):
+        return data.encode("utf-8", "surrogateescape")
+    if isinstance(data, (bytes, bytearray, memoryview)):
         return bytes(data)
     raise TypeError(f"expected str or bytes, not {type(data).__name__}: convert it, or use Value.from_json for a value")
 
@@ -61,24 +63,37 @@ def decode_field(field: str) -> str:
 def format_path(*names: str) -> str:
     if not all(names):
         raise ValueError("a bucket name or key must not be empty")
-    # Dots are encoded too, because httpx and proxies remove the segments "." and "..".
-    return "/".join(quote(to_bytes(name), safe="").replace(".", "%2E") for name in names)
+    return "/".join(map(_escape, names))
+
+
+def _escape(name: str) -> str:
+    if isinstance(name, str) and name.isascii():
+        return name if name.isalnum() else name.translate(_ESCAPES)
+    return to_bytes(name).decode("latin-1").translate(_ESCAPES)
 
 
 def is_fragile_path(path: str) -> bool:
     """Report whether a proxy that decodes and normalizes the path would turn it into that of another key or bucket."""
-    return bool(re.search(r"//|/\.\.?(/|\Z)", unquote(path)) or re.match(r"[^/]+/[^/]*%2F", path))
+    return "%2" in path and bool(re.search(r"//|/\.\.?(/|\Z)", unquote(path)) or re.match(r"[^/]+/[^/]*%2F", path))
 
 
-def format_query(query: Mapping[str, Any]) -> str:
-    pairs = []
-    for name, value in drop_none(query).items():
-        if name in ("ttl", "timeout", "wait"):
-            value = format_duration(value)
-        elif isinstance(value, int | float):
-            value = str(value).lower()
-        pairs.append(f"{name}={quote(to_bytes(value), safe='')}")
-    return "?" + "&".join(pairs) if pairs else ""
+def format_parameter(name: str, value: Any) -> str:
+    if name in ("ttl", "timeout", "wait"):
+        value = format_duration(value)
+    elif isinstance(value, bool):
+        return f"{name}=true" if value else f"{name}=false"
+    elif isinstance(value, int | float):
+        value = str(value)
+    return f"{name}={_escape(value)}"
+
+
+def format_header(name: str, text: str) -> str:
+    """Return the value of a header as it is sent."""
+    if not (isinstance(text, str) and text.isprintable()):
+        text = to_name(to_bytes(text))
+        if re.search(r"[\x00-\x1f\x7f]", text):
+            raise ValueError(f"header {name!r} has characters that HTTP cannot carry: encode them")
+    return text.strip(" ")
 
 
 def check_conditions(options: Mapping[str, Any]) -> None:

@@ -40,7 +40,7 @@ class Watcher:
             for event in events:
                 if event.type != "change":
                     self.is_synced = event.type == "synced"
-                yield Emit(event)
+                yield Emit([event])
 
     def _poll(self) -> Steps[list[Event]]:
         page = yield from self.transport.fetch_json(Call("GET", format_path("watch", self.bucket), {

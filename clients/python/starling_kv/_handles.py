@@ -18,12 +18,24 @@ class Handle[R: Runner]:
         self._transport = transport
 
 
-def _bind(function: Callable[..., Any], handle: object, run: Callable[[Any], Any]) -> Callable[..., Any]:
-    method = function.__get__(handle)
-    return functools.wraps(method)(lambda *args, **kwargs: run(method(*args, **kwargs)))
+class _Method:
+    """Replaces itself with a plain method when its class is created. Only type checkers use the __get__ of the subclasses."""
+
+    _function: Callable[..., Any]
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        function = self._function
+
+        def run(handle: Handle[Any], /, *args: Any, **kwargs: Any) -> Any:
+            return handle._runner.run(function(handle, *args, **kwargs))
+
+        def iterate(handle: Handle[Any], /, *args: Any, **kwargs: Any) -> Any:
+            return handle._runner.iterate(function(handle, *args, **kwargs))
+
+        setattr(owner, name, functools.wraps(function)(iterate if isinstance(self, iteration) else run))
 
 
-class operation[**P, T]:
+class operation[**P, T](_Method):
     """Declares a method that returns one result."""
 
     def __init__(self, function: Callable[Concatenate[Any, P], Steps[T]]) -> None:
@@ -34,10 +46,10 @@ class operation[**P, T]:
     @overload
     def __get__(self, handle: Handle[AsyncRunner], owner: object) -> Callable[P, Coroutine[Any, Any, T]]: ...
     def __get__(self, handle: Handle[Any] | None, owner: object) -> Any:
-        return self._function if handle is None else _bind(self._function, handle, handle._runner.run)
+        raise NotImplementedError
 
 
-class iteration[**P, T]:
+class iteration[**P, T](_Method):
     """Declares a method whose result is for a "for" or "async for" loop."""
 
     def __init__(self, function: Callable[Concatenate[Any, P], Items[T]]) -> None:
@@ -48,4 +60,4 @@ class iteration[**P, T]:
     @overload
     def __get__(self, handle: Handle[AsyncRunner], owner: object) -> Callable[P, AsyncGenerator[T]]: ...
     def __get__(self, handle: Handle[Any] | None, owner: object) -> Any:
-        return self._function if handle is None else _bind(self._function, handle, handle._runner.iterate)
+        raise NotImplementedError

@@ -1,24 +1,18 @@
 import contextlib
 import math
 import random
-import re
 import time
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any
 
-import httpx
-
+from ._address import Address
 from ._process import ProcessLock
 
 _MAX_PENALTY = 30
 _ROSTER_INTERVAL = 60
 # A discovered address that was unused for this long is verified again, because another server may have taken it over.
 _IDENTITY_LIFETIME = 2
-
-
-def is_loopback(url: httpx.URL) -> bool:
-    return bool(re.fullmatch(r"127(\.\d+){3}|::1|(.*\.)?localhost", url.host))
 
 
 class _Trouble(IntEnum):
@@ -33,7 +27,8 @@ class Endpoint:
     """The address of one node, with its health. Health only guides the choice of a node, so threads update it without a lock."""
 
     def __init__(self, address: str, node: str | None = None, allow_token_over_http: bool = False) -> None:
-        self.url = _parse_endpoint(address)
+        self.address = Address(address)
+        self.url = self.address.url
         self.node = node  # The name of the member that is expected at a discovered address.
         self.failures = 0
         self.suspect_until = 0.0  # After a failure, other endpoints are preferred until this time.
@@ -44,8 +39,7 @@ class Endpoint:
         self.passed_probes = 0  # The number since the endpoint last served a request.
         self.next_probe = 0.0
         self.keeps_paths_until = 0.0  # Until this time, paths are trusted to reach the node unchanged.
-        url = httpx.URL(self.url)
-        self.gets_token = url.scheme == "https" or is_loopback(url) or allow_token_over_http
+        self.gets_token = self.address.is_tls or self.address.is_loopback or allow_token_over_http
 
     def is_suspect(self) -> bool:
         return self.suspect_until > time.monotonic()
@@ -86,7 +80,7 @@ class Pool:
         if not addresses:
             raise ValueError("no endpoints given: name at least one node, as host:port")
         self._given = [Endpoint(address, allow_token_over_http=allow_token_over_http) for address in addresses]
-        self.is_secure = any(e.url.startswith("https:") for e in self._given)
+        self.is_secure = any(e.address.is_tls for e in self._given)
         self._spares: list[Endpoint] = []
         self._cluster: str | None = None
         self._roster_due = 0.0
@@ -95,6 +89,10 @@ class Pool:
     def pick(self, tried: list[Endpoint]) -> Endpoint:
         """Return a given endpoint. Prefer healthy ones, then the least tried, then the shortest silence, and otherwise take turns."""
         now = time.monotonic()
+        best, *others = self._given
+        if not tried and best.suspect_until <= now < best.silent_from and best.busy_until <= now:
+            self._given = [*others, best]  # Without the lock, two threads may take the same turn, which is harmless.
+            return best
         with self._lock:
             best = min(self._given, key=lambda e: (e.rank_trouble(), tried.count(e), max(0, now - e.silent_from)))
             self._given = [*(e for e in self._given if e is not best), best]  # A fork must not find the list half changed.
@@ -105,6 +103,14 @@ class Pool:
 
     def has_choice(self) -> bool:
         return len(self._given) + len(self._spares) > 1
+
+    def is_calm(self) -> bool:
+        """Report whether no given endpoint is silent or has just failed. No request then needs a probe or a spare."""
+        now = time.monotonic()
+        for endpoint in self._given:
+            if not endpoint.suspect_until <= now < endpoint.silent_from:
+                return False
+        return True
 
     def list_candidates(self) -> list[Endpoint]:
         """Return the endpoints that requests may use now."""
@@ -122,11 +128,12 @@ class Pool:
     def claim_roster(self, endpoint: Endpoint) -> bool:
         """Report whether the caller must fetch the member list from the endpoint before it sends a request there."""
         now = time.monotonic()
-        with self._lock:
-            if now < self._roster_due:
-                return endpoint.failures > 0 or (endpoint.node is not None and now - endpoint.last_response > _IDENTITY_LIFETIME)
-            self._roster_due = now + _ROSTER_INTERVAL
-            return True
+        if now >= self._roster_due:
+            with self._lock:
+                if now >= self._roster_due:
+                    self._roster_due = now + _ROSTER_INTERVAL
+                    return True
+        return endpoint.failures > 0 or (endpoint.node is not None and now - endpoint.last_response > _IDENTITY_LIFETIME)
 
     def expire_roster(self) -> None:
         """Make the next attempt fetch the member list."""
@@ -153,11 +160,3 @@ class Pool:
                 with contextlib.suppress(ValueError):  # The member advertises no usable address.
                     self._spares.append(known.get((url, node["name"])) or Endpoint(url, node["name"]))
         random.shuffle(self._spares)  # This keeps all clients from failing over to the same node.
-
-
-def _parse_endpoint(address: str) -> str:
-    text = f"http://{address}" if re.fullmatch(r"[^/]+:\d+", address) else address
-    with contextlib.suppress(httpx.InvalidURL):
-        if re.fullmatch(r"https?://[^?#@\s,]+", text) and httpx.URL(text).host:
-            return text.rstrip("/").removesuffix("/v1")
-    raise ValueError(f"endpoint {address!r}: write it as host:port, or as an HTTP or HTTPS URL without a query or user name")

@@ -1,33 +1,22 @@
 """The only code that differs between Client and AsyncClient.
 
-Every operation is a generator that does no I/O. It yields an effect, such as Send or Sleep, and a runner performs the effect
+Every operation is a generator that does no I/O. It yields an effect, such as a Request or Sleep, and a runner performs the effect
 and resumes the generator with the result or the exception. Read "yield from" as "await".
 """
 
 import asyncio
 import contextlib
 import inspect
+import math
 import threading
 import time
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any
 
-import httpx
-
-from ._connections import Connections, LoopConnections
-from ._process import Process, identify_process
-
-_CANCEL_INTERVAL = 0.1
-
-
-@dataclass
-class Send:
-    """Sends a request. The result is the response and its body, which is not decompressed."""
-
-    request: httpx.Request
-    note_progress: Callable[[int], None] = lambda _: None
-    """Receives the status when the headers arrive, and again with each part of the body."""
+from ._connections import AsyncConnections, SyncConnections, cancel_tasks
+from ._messages import Request
+from ._process import Process, identify_process, run_in_thread
 
 
 @dataclass
@@ -51,7 +40,7 @@ class Spawn:
 
 @dataclass
 class Race:
-    """Runs two branches concurrently. Only AsyncRunner supports this.
+    """Runs two branches concurrently, in the caller's thread.
 
     The result is the first outcome that is final, or otherwise that of second. The other branch is cancelled.
     """
@@ -64,41 +53,20 @@ class Race:
 
 @dataclass
 class Emit[T]:
-    """Passes an item to the application's loop."""
+    """Passes items to the application's loop."""
 
-    item: T
+    items: Iterable[T]
 
 
-type Effect = Send | Sleep | Resolve | Spawn | Race
+type Effect = Request | Sleep | Resolve | Spawn | Race
 type Steps[T] = Generator[Effect, Any, T]
 type Items[T] = Generator[Effect | Emit[T], Any]
-
-
-def _emit_result[T](steps: Steps[T]) -> Items[T]:
-    result = yield from steps
-    yield Emit(result)
-
-
-class _Stepper[T]:
-    """Iterates over a generator's effects. The runner stores the result or the error of each before it takes the next."""
-
-    def __init__(self, steps: Items[T]) -> None:
-        self._steps = steps
-        self.result: object = None
-        self.error: Exception | None = None
-
-    def __iter__(self) -> _Stepper[T]:
-        return self
-
-    def __next__(self) -> Effect | Emit[T]:
-        result, error, self.result, self.error = self.result, self.error, None, None
-        return self._steps.send(result) if error is None else self._steps.throw(error)
+type _Branch = Generator[float, None, Any]
+"""Steps that run beside others. Instead of blocking, they yield the time until which only a response can let them continue."""
 
 
 class SyncRunner:
-    can_race = False
-
-    def __init__(self, connections: Connections[httpx.Client]) -> None:
+    def __init__(self, connections: SyncConnections) -> None:
         self._connections = connections
         self._threads: dict[threading.Thread, Process] = {}
 
@@ -107,48 +75,45 @@ class SyncRunner:
         for thread, process in self._threads.copy().items():
             if process == identify_process():
                 thread.join()  # Closing its socket would not wake it.
-        for http in self._connections.detach(None):
-            http.close()
+        self._connections.close()
 
     def run[T](self, steps: Steps[T]) -> T:
-        [result] = self.iterate(_emit_result(steps))
-        return result
+        try:
+            effect = next(steps)
+            while True:
+                try:
+                    result = self._perform(effect)
+                except Exception as error:  # noqa: BLE001 - it is raised again inside the generator
+                    effect = steps.throw(error)
+                else:
+                    effect = steps.send(result)
+        except StopIteration as stop:
+            return stop.value  # type: ignore[no-any-return]
 
     def iterate[T](self, steps: Items[T]) -> Generator[T]:
-        stepper = _Stepper(steps)
-        for effect in stepper:
+        effect = next(steps, None)
+        while effect is not None:
             if isinstance(effect, Emit):
-                yield effect.item
-                continue
-            try:
-                stepper.result = self._perform(effect)
-            except Exception as error:  # noqa: BLE001 - it is raised again inside the generator
-                stepper.error = error
+                yield from effect.items
+                effect = next(steps, None)
+            else:
+                effect = self.run(_advance(steps, effect))
 
     def _perform(self, effect: Effect) -> object:
+        if isinstance(effect, Request):
+            return self._connections.send(effect)
         match effect:
-            case Send(request, note_progress):
-                response, chunks = self._connections.get(request.url).send(request, stream=True), []
-                try:
-                    note_progress(response.status_code)
-                    for chunk in cast(httpx.SyncByteStream, response.stream):
-                        note_progress(response.status_code)
-                        chunks.append(chunk)
-                    return response, b"".join(chunks)
-                finally:
-                    response.close()
             case Sleep(seconds):
                 time.sleep(seconds)
-                return None
             case Resolve(value):
                 if inspect.isawaitable(value):
                     raise TypeError("Client cannot call an async function: use AsyncClient")
                 return value
             case Spawn(steps):
                 self._spawn(steps)
-                return None
             case Race():
-                raise NotImplementedError
+                return self._race(effect)
+        return None
 
     def _spawn(self, steps: Steps[None]) -> None:
         for old, process in self._threads.copy().items():
@@ -159,71 +124,152 @@ class SyncRunner:
             thread.start()
             self._threads[thread] = identify_process()
 
+    def _race(self, race: Race) -> object:
+        """Take turns between the branches. Only their requests run in other threads, where an abandoned one ends by its time limit."""
+        has_response = threading.Event()
+        with contextlib.closing(self._interleave(race, has_response)) as turns:
+            try:
+                while True:
+                    until = next(turns)
+                    has_response.wait(None if until == math.inf else until - time.monotonic())
+                    has_response.clear()
+            except StopIteration as stop:
+                return stop.value
+
+    def _interleave(self, race: Race, has_response: threading.Event) -> _Branch:
+        running = {True: self._run_branch(race.first, has_response), False: self._run_branch(race.second, has_response)}
+        outcomes: dict[bool, object] = {}  # Like running, this is indexed by whether the branch is first.
+        decisive = False
+        while running:
+            until = math.inf
+            for is_first, branch in list(running.items()):
+                try:
+                    until = min(until, next(branch))
+                    continue
+                except StopIteration as stop:
+                    outcomes[is_first] = stop.value
+                except Exception as error:  # noqa: BLE001 - it is raised below if it decides the race
+                    outcomes[is_first] = error
+                del running[is_first]
+                if race.is_final(outcomes[is_first], is_first):
+                    decisive, running = is_first, {}
+                    break
+            if running:
+                yield until
+        if isinstance(outcome := outcomes[decisive], Exception):
+            raise outcome
+        return outcome
+
+    def _run_branch(self, steps: Steps[Any], has_response: threading.Event) -> _Branch:
+        try:
+            effect = next(steps)
+            while True:
+                try:
+                    result = yield from self._perform_in_branch(effect, has_response)
+                except Exception as error:  # noqa: BLE001 - it is raised again inside the generator
+                    effect = steps.throw(error)
+                else:
+                    effect = steps.send(result)
+        except StopIteration as stop:
+            return stop.value
+
+    def _perform_in_branch(self, effect: Effect, has_response: threading.Event) -> _Branch:
+        match effect:
+            case Request():
+                future = run_in_thread(self._connections.send, effect)
+                future.add_done_callback(lambda _: has_response.set())
+                try:
+                    while not future.done():
+                        yield math.inf
+                except GeneratorExit:
+                    effect.note_progress = lambda _: None  # As with a cancelled request, the response no longer counts.
+                    raise
+                return future.result()
+            case Sleep(seconds):
+                until = time.monotonic() + seconds
+                while time.monotonic() < until:
+                    yield until
+                return None
+            case Race():
+                return (yield from self._interleave(effect, has_response))
+        return self._perform(effect)
+
 
 class AsyncRunner:
-    can_race = True
-
-    def __init__(self, connections: LoopConnections) -> None:
+    def __init__(self, connections: AsyncConnections) -> None:
         self._connections = connections
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def aclose(self) -> None:
-        await _cancel([task for task in self._tasks.copy() if task.get_loop() is asyncio.get_running_loop()])
+        await cancel_tasks([task for task in self._tasks.copy() if task.get_loop() is asyncio.get_running_loop()])
         await self._connections.aclose()
 
     async def run[T](self, steps: Steps[T]) -> T:
-        [result] = [item async for item in self.iterate(_emit_result(steps))]
-        return result
+        try:
+            effect = next(steps)
+            while True:
+                try:
+                    result = await self._perform(effect)
+                except Exception as error:  # noqa: BLE001 - it is raised again inside the generator
+                    effect = steps.throw(error)
+                else:
+                    effect = steps.send(result)
+        except StopIteration as stop:
+            return stop.value  # type: ignore[no-any-return]
 
     async def iterate[T](self, steps: Items[T]) -> AsyncGenerator[T]:
-        stepper = _Stepper(steps)
-        for effect in stepper:
+        effect = next(steps, None)
+        while effect is not None:
             if isinstance(effect, Emit):
-                yield effect.item
-                continue
-            try:
-                stepper.result = await self._perform(effect)
-            except Exception as error:  # noqa: BLE001 - it is raised again inside the generator
-                stepper.error = error
+                for item in effect.items:
+                    yield item
+                effect = next(steps, None)
+            else:
+                effect = await self.run(_advance(steps, effect))
 
-    async def _perform(self, effect: Effect) -> object:
+    def _perform(self, effect: Effect) -> Awaitable[object]:
+        return self._connections.get().send(effect) if isinstance(effect, Request) else self._perform_locally(effect)
+
+    async def _perform_locally(self, effect: Sleep | Resolve | Spawn | Race) -> object:
         match effect:
-            case Send(request, note_progress):
-                response, chunks = await (await self._connections.get(request.url)).send(request, stream=True), []
-                try:
-                    note_progress(response.status_code)
-                    async for chunk in cast(httpx.AsyncByteStream, response.stream):
-                        note_progress(response.status_code)
-                        chunks.append(chunk)
-                    return response, b"".join(chunks)
-                finally:
-                    await response.aclose()
             case Sleep(seconds):
                 await asyncio.sleep(seconds)
-                return None
             case Resolve(value):
                 return await value if inspect.isawaitable(value) else value
             case Spawn(steps):
                 self._tasks.difference_update([task for task in self._tasks.copy() if task.done() or task.get_loop().is_closed()])
                 self._tasks.add(asyncio.create_task(self.run(steps)))
-                return None
             case Race():
                 return await self._race(effect)
+        return None
 
     async def _race(self, race: Race) -> object:
-        first, second = tasks = [asyncio.create_task(self.run(steps)) for steps in (race.first, race.second)]
+        # A branch that was cancelled before its start would not cancel the open request that it takes over.
+        loop = asyncio.get_running_loop()
+        first, second = tasks = [asyncio.Task(self.run(steps), loop=loop, eager_start=True) for steps in (race.first, race.second)]
         try:
-            while running := [task for task in tasks if not task.done()]:
+            running = list(tasks)
+            while running:
                 await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-                for task in tasks:
-                    if task.done() and race.is_final(task.exception() or task.result(), task is first):
+                for task in [task for task in running if task.done()]:
+                    running.remove(task)
+                    if race.is_final(task.exception() or task.result(), task is first):
                         return task.result()
             return second.result()
         finally:
-            await _cancel(tasks)
+            await cancel_tasks(tasks)
 
 
-async def _cancel(tasks: list[asyncio.Task[Any]]) -> None:
-    """Cancel tasks, and wait for them. This repeats, because httpx can lose a cancellation that arrives just as it has connected."""
-    while running := [task for task in tasks if task.cancel()]:
-        await asyncio.wait(running, timeout=_CANCEL_INTERVAL)
+def _advance[T](steps: Items[T], effect: Effect | Emit[T]) -> Steps[Emit[T] | None]:
+    """Continue an iteration from one of its effects. Return its next items, or None at its end."""
+    try:
+        while not isinstance(effect, Emit):
+            try:
+                result = yield effect
+            except Exception as error:  # noqa: BLE001 - it is raised again inside the generator
+                effect = steps.throw(error)
+            else:
+                effect = steps.send(result)
+    except StopIteration:
+        return None
+    return effect

@@ -5,17 +5,14 @@ Like an endpoint's health, the estimates and the budget are only a guide, so thr
 
 import math
 import time
-from collections import defaultdict
-from typing import NamedTuple
-
-import httpx
+from enum import IntEnum
 
 from ._errors import StarlingError
+from ._messages import Request
 from ._pool import Endpoint, Pool
 from ._process import ProcessLock
-from ._runners import Send, Sleep, Spawn, Steps
+from ._runners import Sleep, Spawn, Steps
 
-MAX_SMALL_BODY = 32 * 1024
 _MIN_LATE_DELAY = 0.02
 _FIRST_LATE_DELAY = 1  # This applies until a latency has been measured.
 # After a second, a node asks its peers for earlier attempts of a write. A quicker retry could revive an overwritten value.
@@ -27,11 +24,13 @@ _HEDGE_COST = 20  # Each request earns 1.
 _MAX_BUDGET = 2000
 
 
-class Kind(NamedTuple):
-    """The requests that share a latency estimate."""
+class Kind(IntEnum):
+    """The requests that share a latency estimate. Batches, listings and large uploads are bulk requests."""
 
-    is_read: bool
-    is_bulk: bool
+    READ = 0
+    WRITE = 1
+    BULK_READ = 2
+    BULK_WRITE = 3
 
 
 class Latency:
@@ -39,34 +38,31 @@ class Latency:
 
     def __init__(self) -> None:
         self._estimate: tuple[float, float] | None = None  # The mean and the deviation.
-
-    @property
-    def late_delay(self) -> float:
-        if not self._estimate:
-            return _FIRST_LATE_DELAY
-        mean, deviation = self._estimate
-        return max(_MIN_LATE_DELAY, 3 * mean + 4 * deviation)
+        self.late_delay: float = _FIRST_LATE_DELAY
 
     @property
     def retry_delay(self) -> float:
         return max(_MIN_RETRY_DELAY, 2 * self.late_delay)
 
     def observe(self, seconds: float) -> None:
-        if not self._estimate:
-            self._estimate = seconds, seconds / 2
-            return
-        mean, deviation = self._estimate
-        difference = min(seconds, self.late_delay) - mean  # The cap keeps one pause from hiding the next.
-        self._estimate = mean + difference / 8, deviation + (abs(difference) - deviation) / 4
+        if self._estimate:
+            mean, deviation = self._estimate
+            difference = min(seconds, self.late_delay) - mean  # The cap keeps one pause from hiding the next.
+            mean, deviation = mean + difference / 8, deviation + (abs(difference) - deviation) / 4
+        else:
+            mean, deviation = seconds, seconds / 2
+        self._estimate, self.late_delay = (mean, deviation), max(_MIN_LATE_DELAY, 3 * mean + 4 * deviation)
 
 
 class Monitor:
     """Records the progress of a request in its endpoint's health. Without a latency, the request is never late."""
 
+    __slots__ = "_is_measured", "endpoint", "has_response", "latency", "sent"
+
     def __init__(self, endpoint: Endpoint, latency: Latency | None, is_measured: bool = True) -> None:
         self.endpoint = endpoint
         self.latency = latency
-        self.sent = time.monotonic()
+        self.sent = 0.0
         self.has_response = False
         self._is_measured = is_measured
 
@@ -92,8 +88,8 @@ class Steering:
     def __init__(self, pool: Pool, is_enabled: bool) -> None:
         self._pool = pool
         self._is_enabled = is_enabled
-        self._latencies: defaultdict[Kind, Latency] = defaultdict(Latency)
-        self._plain_reads = self._latencies[Kind(is_read=True, is_bulk=False)]
+        self._latencies = [Latency() for _ in Kind]
+        self._plain_reads = self._latencies[Kind.READ]
         self._budget = _MAX_BUDGET
         self._lock = ProcessLock()
 
@@ -102,7 +98,7 @@ class Steering:
 
     def monitor(self, endpoint: Endpoint, kind: Kind | None) -> Monitor:
         """Return the monitor for an attempt. A long poll has no kind."""
-        return Monitor(endpoint, self._latencies[kind] if kind and self._is_enabled else None)
+        return Monitor(endpoint, self._latencies[kind] if kind is not None and self._is_enabled else None)
 
     def monitor_auxiliary(self, endpoint: Endpoint) -> Monitor:
         """Return the monitor for a request that prepares an attempt. It involves no replicas, so it would distort the estimate."""
@@ -117,6 +113,7 @@ class Steering:
         latency = monitor.latency
         assert latency
         while True:
+            yield from self.start_probes()
             quiet = time.monotonic() - max(monitor.sent, monitor.endpoint.last_heard)
             hedges = may_hedge and not monitor.has_response and self._budget >= _HEDGE_COST and quiet < latency.retry_delay
             delay = (latency.late_delay if hedges else latency.retry_delay) - quiet
@@ -124,7 +121,6 @@ class Steering:
                 self._budget -= _HEDGE_COST if hedges else 0
                 return
             yield Sleep(delay if delay > 0 else _RECHECK_INTERVAL)
-            yield from self.start_probes()
 
     def start_probes(self) -> Steps[None]:
         """Start the probes that are due. Only requests call this, so an idle client sends nothing."""
@@ -144,17 +140,14 @@ class Steering:
 
     def _probe(self, endpoint: Endpoint) -> Steps[None]:
         began = time.monotonic()
-        request = httpx.Request(
-            "GET", f"{endpoint.url}/readyz", headers={"prefer": "allow-full"},
-            extensions={"timeout": httpx.Timeout(self._plain_reads.retry_delay).as_dict()},
-        )
+        request = Request(endpoint.address, "GET", "/readyz", {"prefer": "allow-full"}, b"", self._plain_reads.retry_delay, is_probe=True)
         try:
-            response, _ = yield Send(request)
-        except Exception:  # noqa: BLE001 - no caller could receive it, and a custom transport may raise anything
+            status, _, _ = yield request
+        except Exception:  # noqa: BLE001 - no caller could receive it
             if endpoint.is_silent():  # It may have served a request meanwhile.
                 endpoint.mark_failed()
         else:
-            if response.status_code < 500 and endpoint.is_silent():
+            if status < 500 and endpoint.is_silent():
                 endpoint.mark_probed()
         endpoint.next_probe = began + _PROBE_INTERVAL
 
@@ -163,4 +156,4 @@ def is_conclusive(error: BaseException, is_read: bool) -> bool:
     """Report whether the request's other attempt no longer matters."""
     if not isinstance(error, StarlingError):
         return True
-    return is_read and 400 <= (error.status or 0) < 500 and not error.retryable
+    return error.final or (is_read and 400 <= (error.status or 0) < 500 and not error.retryable)

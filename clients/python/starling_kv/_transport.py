@@ -4,23 +4,24 @@ import contextlib
 import copy
 import json
 import logging
+import math
 import random
 import re
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Self
 
-import httpx
-
 from ._clock import Clock
 from ._confirm import Effects, WriteEffect, classify_answer, classify_failure, needs_confirmation
-from ._encoding import decode_name, drop_none, format_path, format_query, is_fragile_path, to_bytes, to_seconds
+from ._encoding import decode_name, drop_none, format_header, format_parameter, format_path, is_fragile_path, to_seconds
 from ._errors import StarlingError, parse_error
+from ._expiring import ExpiringSet
+from ._messages import CONNECT_TIMEOUT, MAX_SMALL_BODY, Headers, NetworkError, Request
 from ._pool import Endpoint, Pool
 from ._process import ProcessLock
-from ._runners import Emit, Items, Race, Resolve, Send, Sleep, Steps
-from ._steering import MAX_SMALL_BODY, Kind, Monitor, Steering, is_conclusive
+from ._runners import Emit, Items, Race, Resolve, Sleep, Steps
+from ._steering import Kind, Monitor, Steering, is_conclusive
 
 Token = str | Callable[[], str | Awaitable[str]] | None
 
@@ -30,16 +31,17 @@ LONG_TIMEOUT = 60  # The time limit for deleting a collection, which may be larg
 SHORTFALLS = "quorum_unreached", "timeout"  # The error codes which say that too few replicas have replied.
 _DEFAULT_TIMEOUT = 5  # The cluster's time limit for a request that sets none.
 _GRACE = 5  # The client waits this much longer than the cluster.
-_CONNECT_TIMEOUT = 3
 _SECOND_SAMPLE_TIMEOUT = 1
 _MAX_RETRY_AFTER = 30
 _MIN_UPLOAD_RATE = 8192  # In bytes per second, as on the nodes.
 _MAX_UPLOAD_TIME = 120  # The lifetime of a write ID.
-_CHUNK_SIZE = 32 * 1024
 # These paths lead to no route, unless a proxy resolves dot segments or merges slashes, as nginx does if its proxy_pass has a path.
 _PATH_PROBES = "x%2F..%2Flivez", "%2Flivez"
 _PATH_CHECK_INTERVAL = 60
+_READ_BEFORE_PUT_TIME = 60
 _DERIVED_TOKEN_PREFIX = "sd_"
+_KEY_ROUTES = frozenset({"kv", "counter", "set", "hash", "zset", "expire"})  # Shared connections serve these, for one key.
+_encode_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False).encode
 _HEADER_OPTIONS = {
     "context": CONTEXT, "if_match": "if-match", "if_none_match": "if-none-match", "write_id": "x-starling-write-id", "prefer": "prefer",
 }
@@ -59,7 +61,7 @@ class SessionToken:
             self.text = max(self.text, received)
 
 
-@dataclass
+@dataclass(slots=True)
 class Call:
     """A request, and its state across attempts."""
 
@@ -68,7 +70,7 @@ class Call:
     options: Mapping[str, Any]
     """Query parameters, except for those in _HEADER_OPTIONS."""
     body: bytes | dict[str, Any] | Callable[[], dict[str, Any]] | None = None
-    headers: Mapping[str, str | None] = field(default_factory=dict)
+    headers: Headers = field(default_factory=dict)
     write: Literal["header", "body"] | None = None
     """Marks a write, and says where its write IDs are. The transport adds the ID only to the header."""
     has_new_ids: bool = False
@@ -78,6 +80,8 @@ class Call:
     is_listing: bool = False
     has_fallback: bool = False
     """Says that the caller has another way if the condition fails or too few replicas reply, so that waiting would only delay it."""
+    fallback_codes: tuple[str, ...] = ()
+    """After these errors the caller continues in another way, under the same write ID, so it need not wait for an open attempt."""
 
     tried: list[Endpoint] = field(default_factory=list)
     retries: list[Effects] | None = None
@@ -110,12 +114,16 @@ class Call:
 
     @property
     def time_limit(self) -> float:
-        return to_seconds(self.options.get("wait") or self.options.get("timeout") or _DEFAULT_TIMEOUT) + _GRACE
+        limit = self.options.get("wait") or self.options.get("timeout")
+        return (to_seconds(limit) if limit else _DEFAULT_TIMEOUT) + _GRACE
 
     def classify(self) -> Kind | None:
         """Return None for a long poll, whose duration says nothing about the node."""
-        is_bulk = self.is_listing or self.path == "batch" or len(self.encode_body()) > MAX_SMALL_BODY
-        return None if self.options.get("wait") else Kind(self.is_read, is_bulk)
+        if self.options.get("wait"):
+            return None
+        if self.is_listing or self.path == "batch" or (self.body and len(self.encode_body()) > MAX_SMALL_BODY):
+            return Kind.BULK_READ if self.is_read else Kind.BULK_WRITE
+        return Kind.READ if self.is_read else Kind.WRITE
 
     def may_leave_early(self) -> bool:
         """Report whether an attempt may be repeated before its time limit. A large upload may simply be slow."""
@@ -125,22 +133,21 @@ class Call:
         """Deleting a large collection is slow on a healthy node too, and a retry would not count the items that are gone."""
         return not self.is_read and self.time_limit >= LONG_TIMEOUT
 
-    def may_have_condition(self) -> bool:
-        """Only the first attempt at such a write can show that a refused retry has left nothing behind."""
-        is_batch = self.write is not None and self.path == "batch"
-        return is_batch or (not self.has_fallback and any(self.options.get(name) for name in ("if_match", "if_none_match", "exclusive")))
+    def may_hedge(self) -> bool:
+        return self.is_read and self.attempts == 1 and self.options.get("hedge") != "off"
 
     def falls_back(self, error: StarlingError) -> bool:
         return self.has_fallback and error.code in SHORTFALLS and not self.in_doubt
 
     def encode_body(self) -> bytes:
         """Return the body. The first call fixes it, with the write IDs in it, for all attempts."""
-        body = self.body() if callable(self.body) else self.body
-        if isinstance(body, dict):
-            body = json.dumps(drop_none(body), ensure_ascii=False, allow_nan=False).encode()
-            self.headers = {**self.headers, "content-type": "application/json"}
-        self.body = body
-        return body or b""
+        if isinstance(self.body, bytes):
+            return self.body
+        fields = self.body() if callable(self.body) else self.body
+        if fields is None:
+            return b""
+        self.body, self.headers = _encode_json(drop_none(fields)).encode(), {**self.headers, "content-type": "application/json"}
+        return self.body
 
     def drop_refused_id(self, error: StarlingError) -> bool:
         """Drop a generated write ID that the cluster has refused, if it is certain that no attempt was applied."""
@@ -158,49 +165,36 @@ class Call:
         error.attempts, error.write_id, error.context = self.attempts, self.write_id, self.options.get("context")
         return error
 
-    def build_request(self, endpoint: Endpoint, token: str, limit: float) -> httpx.Request:
-        body = self.encode_body()
-        session_token = (self.session_token or self.session.text) if self.session else None
-        headers = {"accept": "application/json", _SESSION: session_token, **self.headers}
-        headers.update({header: self.options[name] for name, header in _HEADER_OPTIONS.items() if name in self.options})
-        if token and endpoint.gets_token:
-            headers["authorization"] = f"Bearer {token}"
-        if self.write_id:
-            headers["x-starling-write-id"] = self.write_id
+    def build_request(self, monitor: Monitor, token: str, limit: float) -> Request:
+        body = self.encode_body() if self.body else b""
+        headers, query = {"accept": "application/json", **self.headers}, []
+        for name, value in self.options.items():
+            if value is None:
+                continue
+            if header := _HEADER_OPTIONS.get(name):
+                headers[header] = format_header(header, value)
+            else:
+                query.append(format_parameter(name, value))
+        if self.session:
+            headers[_SESSION] = format_header(_SESSION, self.session_token or self.session.text)
+        if token and monitor.endpoint.gets_token:
+            headers["authorization"] = format_header("authorization", f"Bearer {token}")
         if self.write and self.has_new_ids:
             headers["x-starling-attempt"] = str(self.sent + 1)
-        query = format_query({name: value for name, value in self.options.items() if name not in _HEADER_OPTIONS})
+            if self.write_id:
+                headers["x-starling-write-id"] = self.write_id
         if body and self.attempts > 1:  # The first attempt may have timed out while its body was leaving the network's buffers.
             limit += min(_MAX_UPLOAD_TIME, len(body) // _MIN_UPLOAD_RATE)
-        request = httpx.Request(
-            self.method, f"{endpoint.url}/v1/{self.path}{query}", content=body,
-            headers=[_encode_header(name, text) for name, text in drop_none(headers).items()],
-            extensions={"timeout": httpx.Timeout(limit, connect=min(limit, _CONNECT_TIMEOUT)).as_dict()},
-        )
-        request.stream = _ChunkedBody(body)
-        return request
+        names = self.path.split("/")
+        bucket = names[1] if len(names) == 3 and names[0] in _KEY_ROUTES and len(body) <= MAX_SMALL_BODY else None
+        target = f"/v1/{self.path}?{'&'.join(query)}" if query else f"/v1/{self.path}"
+        return Request(monitor.endpoint.address, self.method, target, headers, body, limit, monitor.note_progress, bucket)
 
 
-class _ChunkedBody(httpx.ByteStream):
-    """Makes the time limit follow the progress of an upload. With asyncio, httpx applies it to each chunk as a whole."""
-
-    async def __aiter__(self) -> AsyncIterator[bytes]:
-        for body in self:
-            for start in range(0, len(body), _CHUNK_SIZE):
-                yield body[start : start + _CHUNK_SIZE]
-
-
-def _encode_header(name: str, text: str) -> tuple[bytes, bytes]:
-    value = to_bytes(text)
-    if not re.fullmatch(r"[\w!#$%&'*+.^`|~-]+", name, re.ASCII) or re.search(rb"[\x00-\x1f\x7f]", value):
-        raise ValueError(f"header {name!r} has characters that HTTP cannot carry: encode them")
-    return name.encode(), value.strip()
-
-
-@dataclass
+@dataclass(slots=True)
 class Reply:
     status: int
-    headers: httpx.Headers
+    headers: Headers
     body: bytes
     call: Call
 
@@ -211,10 +205,11 @@ class Reply:
 
     def find_json(self) -> dict[str, Any]:
         """Return the JSON object in the body, or an empty one. The response may come from a proxy instead of a node."""
-        with contextlib.suppress(ValueError):
-            if isinstance(fields := json.loads(self.body), dict):
-                return fields
-        return {}
+        try:
+            fields = json.loads(self.body.decode())
+        except ValueError:
+            return {}
+        return fields if isinstance(fields, dict) else {}
 
     def json(self, *required: str) -> dict[str, Any]:
         """Return the JSON object in the body. It must have the required fields, which a proxy's own JSON would lack."""
@@ -245,22 +240,23 @@ class Reply:
         return [classify_answer(answer) for answer in self.find_json().get("answers", [])]
 
     def refuses_write(self) -> bool:
-        """Report whether a batch has refused a write because of its ID or its condition. The batch as a whole succeeds even then."""
+        """Report whether a batch has refused a write that another attempt may still apply. The batch as a whole succeeds even then."""
         answers = self.find_json().get("answers", []) if self.call.write == "body" else []
-        return any(answer.get("error", {}).get("code") in ("write_id_expired", "precondition") for answer in answers)
+        errors = (answer.get("error", {}) for answer in answers)
+        return any(error.get("code") in ("write_id_expired", "precondition") and not error.get("final") for error in errors)
 
 
 class Transport:
-    def __init__(self, pool: Pool, token: Token, attempts: int, discovery: bool, steering: Steering, can_race: bool) -> None:
+    def __init__(self, pool: Pool, token: Token, attempts: int, discovery: bool, steering: Steering) -> None:
         if attempts < 1:
             raise ValueError("attempts must be at least 1")
         self.attempts = attempts
         self.clock = Clock()
+        self.read_before_put = ExpiringSet(_READ_BEFORE_PUT_TIME)  # The buckets that have refused a put without a context.
         self._pool = pool
         self._tokens = _Tokens(token)
         self._discovery = discovery
         self._steering = steering
-        self._can_race = can_race
         self._session: SessionToken | None = None
 
     def bind_session(self, session: SessionToken) -> Self:
@@ -275,7 +271,7 @@ class Transport:
         if call.session and call.write:
             call.session_token = call.session_token or call.session.text
         self._steering.count_request()
-        return (yield from self._send_attempts(call))
+        return self._send_attempts(call)
 
     def _send_attempts(self, call: Call) -> Steps[Reply]:
         while True:
@@ -322,36 +318,46 @@ class Transport:
             after = decode_name(page.get("next", ""))
             if after and after == query.get("after"):
                 raise StarlingError("bad_response", "the listing does not advance: check that proxies pass on the query")
-            for item in parse(page):
-                yield Emit(item)
+            yield Emit(parse(page))
             if not after:
                 return
             query["after"] = after
 
     def _attempt(self, call: Call) -> Steps[Reply]:
-        token = yield from self._tokens.get()
-        yield from self._steering.start_probes()
-        endpoint = yield from self._choose_endpoint(call, token)
-        if (delay := max(endpoint.busy_until, call.retry_at.get(endpoint, 0)) - time.monotonic()) > 0:
+        if (token := self._tokens.current) is None:
+            token = yield from self._tokens.get()
+        discover = self._discovery and not token.startswith(_DERIVED_TOKEN_PREFIX)
+        endpoint = None if self._pool.is_calm() else (yield from self._react_to_trouble(call, token, discover))
+        if not endpoint:
+            call.tried.append(endpoint := self._pool.pick(call.tried))
+            if endpoint.failures:
+                endpoint.start_penalty()  # This request tests whether the endpoint has recovered. Keep the others away meanwhile.
+            if discover and self._pool.claim_roster(endpoint):
+                yield from self._check_roster(endpoint, call, token)
+        resume_at = max(endpoint.busy_until, call.retry_at.get(endpoint, 0)) if call.retry_at else endpoint.busy_until
+        if resume_at and (delay := resume_at - time.monotonic()) > 0:
             yield Sleep(delay)
         if is_fragile_path(call.path) and endpoint.keeps_paths_until < time.monotonic():
             yield from self._check_paths(endpoint, call)
-        if call.write and not call.sent and not call.options.get("write_id"):
+        if call.write and not call.sent and not call.options.get("write_id") and self.clock.needs_sample(None):
             yield from self._calibrate_clock(endpoint, call)
         if call.write == "header" and not call.write_id:
             call.write_id = call.options.get("write_id") or self.clock.create_write_id()
             call.has_new_ids = not call.options.get("write_id")
-        monitor, limit = self._steering.monitor(endpoint, call.classify()), call.time_limit
-        if monitor.latency and self._pool.has_choice() and call.attempts < self.attempts and call.may_leave_early():
-            if self._can_race:
-                return (yield from self._race(monitor, call, self._deliver_tracked(monitor, call, token, limit)))
-            if not call.is_long_write() and not call.may_have_condition():
-                limit = self._steering.shorten_limit(monitor, call.tried, limit)
-        return (yield from self._deliver_tracked(monitor, call, token, limit))
+        monitor = self._steering.monitor(endpoint, call.classify())
+        if not (monitor.latency and call.attempts < self.attempts and self._pool.has_choice() and call.may_leave_early()):
+            return (yield from self._deliver_tracked(monitor, call, token))
+        if call.retries is not None:
+            return (yield from self._race(monitor, call, self._deliver_tracked(monitor, call, token), call.sent + 1))
+        # Few attempts become late, so the race is set up only then.
+        patience = monitor.latency.late_delay if call.may_hedge() else monitor.latency.retry_delay
+        return (yield from self._deliver(monitor, call, token, patience))
 
-    def _race(self, monitor: Monitor, call: Call, attempt: Steps[Reply]) -> Steps[Reply]:
-        """Run an attempt, and start the remaining ones beside it if its node stays silent. The write IDs must be fixed by now."""
-        sent = call.sent + 1  # The pending attempt counts as sent, even if it later fails to connect.
+    def _race(self, monitor: Monitor, call: Call, attempt: Steps[Reply], sent: int) -> Steps[Reply]:
+        """Run an attempt, and start the remaining ones beside it if its node stays silent. The write IDs must be fixed by now.
+
+        sent is the number of the attempt, which counts as sent even if it later fails to connect.
+        """
         was_overlapping = call.is_overlapping
         backup: Call | None = None
         is_first_refused = False
@@ -372,8 +378,7 @@ class Transport:
 
         def back_up() -> Steps[Reply]:
             nonlocal backup
-            may_hedge = call.is_read and call.attempts == 1 and call.options.get("hedge") != "off"
-            yield from self._steering.await_silence(monitor, call.tried, may_hedge, call.is_long_write())
+            yield from self._steering.await_silence(monitor, call.tried, call.may_hedge(), call.is_long_write())
             log.info("retrying %s /%s, because %s is silent", call.method, call.path, monitor.endpoint.url)
             call.is_overlapping = True
             backup = replace(call, sent=sent, retries=retries if is_numbered_first else call.retries)
@@ -386,7 +391,7 @@ class Transport:
             if isinstance(outcome, Reply):
                 return is_first or not outcome.refuses_write()
             is_first_refused |= is_first and isinstance(outcome, StarlingError) and outcome.outcome == "not_applied"
-            if call.has_fallback and not is_first and isinstance(outcome, StarlingError) and outcome.code == "precondition":
+            if not is_first and isinstance(outcome, StarlingError) and outcome.code in call.fallback_codes:
                 return True
             # The failure of a write decides nothing, because the other attempt may be applied.
             return not backup or is_conclusive(outcome, call.is_read)
@@ -409,27 +414,33 @@ class Transport:
     def _send_confirmation(self, endpoint: Endpoint, call: Call) -> Steps[None]:
         """Send one retry that does not count as an attempt. Its result is in call.retries."""
         with contextlib.suppress(StarlingError):
-            yield from self._deliver_tracked(self._steering.monitor(endpoint, call.classify()), call, call.token, call.time_limit)
+            yield from self._deliver_tracked(self._steering.monitor(endpoint, call.classify()), call, call.token)
 
-    def _deliver_tracked(self, monitor: Monitor, call: Call, token: str, limit: float) -> Steps[Reply]:
+    def _deliver_tracked(self, monitor: Monitor, call: Call, token: str) -> Steps[Reply]:
         """Deliver an attempt, and record its effects in call.retries if that is set."""
         if call.retries is None:
-            return (yield from self._deliver(monitor, call, token, limit))
+            return (yield from self._deliver(monitor, call, token))
         effects: Effects = []
         call.retries.append(effects)
         try:
-            reply = yield from self._deliver(monitor, call, token, limit)
+            reply = yield from self._deliver(monitor, call, token)
         except StarlingError as error:
             effects.append(classify_failure(error))
             raise
         effects += reply.list_effects()
         return reply
 
-    def _deliver(self, monitor: Monitor, call: Call, token: str, limit: float) -> Steps[Reply]:
-        """Send an attempt to the monitor's endpoint, and raise the error in its response."""
+    def _deliver(self, monitor: Monitor, call: Call, token: str, patience: float = math.inf, late: Request | None = None) -> Steps[Reply]:
+        """Send an attempt to the monitor's endpoint, and raise the error in its response.
+
+        After patience seconds without a response, this continues in a race. There, late is the request that is already open.
+        """
         endpoint = monitor.endpoint
         while True:
-            reply = yield from self._exchange(monitor, call, token, limit)
+            request, late = late or self._start_request(monitor, call, token, call.time_limit), None
+            request.late_at = monitor.sent + patience
+            if not (reply := (yield from self._exchange(monitor, call, request))):
+                return (yield from self._race(monitor, call, self._deliver(monitor, call, token, late=request), call.sent))
             error = reply.find_error()
             if error and error.code == "not_ready":
                 endpoint.mark_failed()
@@ -472,10 +483,12 @@ class Transport:
         if call.attempts < self.attempts:
             limit = self._steering.shorten_limit(monitor, [*call.tried, endpoint], limit)
         try:
-            return (yield from self._exchange(monitor, auxiliary, token, limit))
+            reply = yield from self._exchange(monitor, auxiliary, self._start_request(monitor, auxiliary, token, limit))
         except StarlingError as failure:
             failure.outcome = "not_applied"
             raise
+        assert reply
+        return reply
 
     def _check_paths(self, endpoint: Endpoint, call: Call) -> Steps[None]:
         """Raise an error unless paths reach the node unchanged."""
@@ -488,28 +501,22 @@ class Transport:
                 raise StarlingError("bad_request", message)
         endpoint.keeps_paths_until = time.monotonic() + _PATH_CHECK_INTERVAL
 
-    def _choose_endpoint(self, call: Call, token: str) -> Steps[Endpoint]:
-        discover = self._discovery and not token.startswith(_DERIVED_TOKEN_PREFIX)
+    def _react_to_trouble(self, call: Call, token: str, discover: bool) -> Steps[Endpoint | None]:
+        """Start the probes that are due. Return a spare for the attempt, if all given endpoints are down."""
+        yield from self._steering.start_probes()
         for spare in self._pool.list_spares(call.tried) if discover else []:
             with contextlib.suppress(StarlingError):
-                yield from self._check_roster(spare, call, token)
+                if self._pool.claim_roster(spare):
+                    yield from self._check_roster(spare, call, token)
                 call.tried.append(spare)
                 return spare
-        endpoint = self._pool.pick(call.tried)
-        call.tried.append(endpoint)
-        if endpoint.failures:
-            endpoint.start_penalty()  # This request tests whether the endpoint has recovered. Keep the others away meanwhile.
-        if discover:
-            yield from self._check_roster(endpoint, call, token)
-        return endpoint
+        return None
 
     def _check_roster(self, endpoint: Endpoint, call: Call, token: str) -> Steps[None]:
-        """Fetch the member list from an endpoint if that is due. Raise an error if the endpoint must not be used."""
-        if not self._pool.claim_roster(endpoint):
-            return
+        """Fetch the member list from an endpoint. Raise an error if the endpoint must not be used."""
         roster = Call("GET", "cluster", {}, headers={"prefer": "return=minimal"})
         try:
-            reply = yield from self._send_auxiliary(endpoint, call, roster, token, _CONNECT_TIMEOUT)
+            reply = yield from self._send_auxiliary(endpoint, call, roster, token, CONNECT_TIMEOUT)
         except StarlingError:
             self._pool.expire_roster()
             raise
@@ -520,25 +527,32 @@ class Transport:
             endpoint.mark_failed()
             raise StarlingError("unreachable", f"{endpoint.url} does not lead to node {endpoint.node}")
 
-    def _exchange(self, monitor: Monitor, call: Call, token: str, limit: float) -> Steps[Reply]:
-        """Send one HTTP request, and read its response."""
-        endpoint, call.token = monitor.endpoint, token
-        request = call.build_request(endpoint, token, limit)
+    def _start_request(self, monitor: Monitor, call: Call, token: str, limit: float) -> Request:
+        call.token = token
+        request = call.build_request(monitor, token, limit)
         call.sent += 1  # A request that is cancelled may have arrived too.
         monitor.note_sending()
+        return request
+
+    def _exchange(self, monitor: Monitor, call: Call, request: Request) -> Steps[Reply | None]:
+        """Send one HTTP request, and read its response. Return None if it is late."""
+        endpoint = monitor.endpoint
         try:
-            response, body = yield Send(request, monitor.note_progress)
-        except httpx.TransportError as cause:
+            response = yield request
+        except NetworkError as cause:
             endpoint.mark_failed()
-            error = StarlingError("unreachable", f"{endpoint.url}: {cause!r}", outcome="unknown", retryable=True)
-            if isinstance(cause, httpx.ConnectError | httpx.ConnectTimeout | httpx.PoolTimeout):
+            error = StarlingError("unreachable", f"{endpoint.url}: {cause}", outcome="unknown", retryable=True)
+            if not cause.is_sent:
                 call.sent -= 1
                 error.outcome = "not_applied"
             raise error from cause
-        self.clock.observe(endpoint.url, response.headers.get("date", ""), time.monotonic() - monitor.sent)
+        if not response:
+            return None
+        status, headers, body = response
+        self.clock.observe(endpoint.url, headers.get("date", ""), time.monotonic() - monitor.sent)
         if call.session:
-            call.session.advance(response.headers.get(_SESSION, ""))
-        return Reply(response.status_code, response.headers, body, call)
+            call.session.advance(headers.get(_SESSION, ""))
+        return Reply(status, headers, body, call)
 
 
 class _Tokens:
@@ -546,27 +560,26 @@ class _Tokens:
 
     def __init__(self, source: Token) -> None:
         self._source = source
-        self._current: str | None = None
+        self.current = None if callable(source) else (source or "").strip()
 
     def get(self) -> Steps[str]:
         """Return the token, or "" if there is none."""
-        if not callable(self._source):
-            return (self._source or "").strip()
-        if (token := self._current) is not None:
+        if (token := self.current) is not None:
             return token
+        assert callable(self._source)
         try:
             fresh: str = (yield Resolve(self._source())).strip()
         except Exception as cause:
             raise StarlingError("token_unavailable", f"the token function failed: {cause!r}", retryable=True) from cause
         if re.search(r"[^!-~]", fresh):
             raise StarlingError("token_unavailable", "the token function returned no token, but perhaps an error page", retryable=True)
-        self._current = fresh
+        self.current = fresh
         return fresh
 
     def discard(self, token: str) -> bool:
         """Forget a token that a node has rejected, and report whether another one can be requested."""
-        if self._current == token:
-            self._current = None
+        if callable(self._source) and self.current == token:
+            self.current = None
         return callable(self._source)
 
 

@@ -1,14 +1,21 @@
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from typing import Any, Literal
 
-from ._encoding import decode_bytes, parse_time, to_bytes, to_name
+from ._encoding import decode_bytes, format_header, parse_time, to_bytes
+from ._messages import Headers
 from ._transport import CONTEXT, Reply
 
 _META = "x-starling-meta-"
+_HEADER_NAME = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_MONTHS = {
+    "Jan": "01", "Feb": "02", "Mar": "03", "Apr": "04", "May": "05", "Jun": "06",
+    "Jul": "07", "Aug": "08", "Sep": "09", "Oct": "10", "Nov": "11", "Dec": "12",
+}
 
 
 @dataclass(frozen=True)
@@ -96,9 +103,13 @@ def format_expiry(siblings: list[Sibling]) -> str:
     return max(times).isoformat() if len(times) == len(siblings) else "never"
 
 
-def format_value_headers(value: Value) -> dict[str, str | None]:
-    meta = {_META + name: text for name, text in value.meta.items()}
-    return {"content-type": value.content_type, "content-encoding": value.content_encoding, **meta}
+def format_value_headers(value: Value) -> Headers:
+    fields = {"content-type": value.content_type, "content-encoding": value.content_encoding}
+    for name, text in value.meta.items():
+        if not _HEADER_NAME.fullmatch(_META + name):
+            raise ValueError(f"header {_META + name!r} has characters that HTTP cannot carry: encode them")
+        fields[_META + name] = text
+    return {name: format_header(name, text) for name, text in fields.items() if text is not None}
 
 
 def parse_sibling(value: dict[str, Any]) -> Sibling:
@@ -121,9 +132,18 @@ def parse_read(key: str, reply: Reply) -> Entry:
     if reply.status == 300:
         siblings = [parse_sibling({**s, "data": {"base64": s.get("value") or ""}}) for s in reply.json("siblings")["siblings"]]
     elif reply.status == 200:
-        fields = {to_name(name).lower(): to_name(text) for name, text in headers.raw}
-        meta = {name.removeprefix(_META): text for name, text in fields.items() if name.startswith(_META)}
-        modified = parsedate_to_datetime(fields["last-modified"]) if "last-modified" in fields else None
-        expires = parse_time(fields.get("x-starling-expires"))
-        siblings = [Sibling(reply.body, fields.get("content-type"), meta, fields.get("content-encoding"), modified, expires)]
+        meta = {}
+        if _META in "".join(headers):
+            meta = {name.removeprefix(_META): text for name, text in headers.items() if name.startswith(_META)}
+        modified, expires = _parse_http_date(headers.get("last-modified")), parse_time(headers.get("x-starling-expires"))
+        siblings = [Sibling(reply.body, headers.get("content-type"), meta, headers.get("content-encoding"), modified, expires)]
     return Entry(key, siblings, headers.get(CONTEXT), reply.etag)
+
+
+def _parse_http_date(text: str | None) -> datetime | None:
+    if not text:
+        return None
+    try:  # Nodes send "Fri, 08 Jan 2027 13:35:07 GMT", for which the general parser is ten times slower.
+        return datetime.fromisoformat(f"{text[12:16]}-{_MONTHS[text[8:11]]}-{text[5:7]}T{text[17:25]}Z")
+    except (KeyError, ValueError):
+        return parsedate_to_datetime(text)

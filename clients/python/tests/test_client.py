@@ -1,4 +1,4 @@
-"""These tests use a mock transport, for the cases that clients/scenarios cannot produce with a real cluster."""
+"""These tests use a mock network, for the cases that clients/scenarios cannot produce with a real cluster."""
 
 import asyncio
 import gzip
@@ -8,14 +8,15 @@ import pickle
 import ssl
 import time
 import unittest
+import uuid
 from collections.abc import Callable
+from datetime import UTC, datetime
 from email.utils import formatdate
 from functools import partial
 from typing import Any, assert_type
 from unittest import mock
 
-import httpx
-from httpx import Response
+from mocks import LOST, REFUSED, Response, Sent, mock_network
 from starling_kv import AsyncBucket, AsyncClient, Bucket, Client, Entry, Put, StarlingError, Value
 
 
@@ -33,12 +34,12 @@ class ClientTest(unittest.TestCase):
 
     def connect(self, *replies: Response | Exception, endpoint: str = "localhost:1", **settings: Any) -> Bucket:
         self.respond = mock.Mock(side_effect=replies)
-        transport = httpx.MockTransport(lambda request: Response(200) if request.url.path == "/v1/livez" else self.respond(request))
-        self.client = self.enterContext(Client(endpoint, transport=transport, **settings))
+        self.enterContext(mock_network(lambda request: Response(200) if request.url.path == "/v1/livez" else self.respond(request)))
+        self.client = self.enterContext(Client(endpoint, **{"discovery": False, **settings}))
         return self.client.bucket("b")
 
     @property
-    def sent(self) -> list[httpx.Request]:
+    def sent(self) -> list[Sent]:
         return [call.args[0] for call in self.respond.call_args_list]
 
     def assert_headers(self, name: str, *values: str | None) -> None:
@@ -51,7 +52,7 @@ class ClientTest(unittest.TestCase):
         self.assertEqual((error.code, error.outcome), (code, outcome))
 
     def test_only_sent_attempts_with_a_generated_id_are_numbered(self) -> None:
-        bucket = self.connect(httpx.ConnectError(""), httpx.ReadTimeout(""), Response(204), Response(204))
+        bucket = self.connect(REFUSED, LOST, Response(204), Response(204))
         write_id = bucket.put("k", "v", context=None).write_id
         bucket.put("k", "v", context=None, write_id=write_id)
         self.assert_headers("x-starling-attempt", "1", "1", "2", None)
@@ -64,13 +65,74 @@ class ClientTest(unittest.TestCase):
         self.assert_fails(lambda: bucket.put("k", "v", context=None), "not_ready", "not_applied")
         self.assert_headers("x-starling-attempt", *"123123")
 
+    def describe_puts(self) -> str:
+        return " ".join(request.method + "+read" * (request.url.query.get("overwrite") == "read") for request in self.sent)
+
+    def test_put_is_one_request_unless_its_options_need_a_read(self) -> None:
+        simple: list[dict[str, Any]] = [{}, {"w": "all", "ttl": 5, "sync": False}, {"w": "quorum", "write_id": None}]
+        for options in simple:
+            self.connect(Response(204)).put("k", bytes(32768), **options)
+            self.assertEqual(self.describe_puts(), "PUT+read", options)
+        others: list[dict[str, Any]] = [
+            {"r": "all"}, {"sloppy": True}, {"n": 3}, {"w": 2}, {"if_match": "*"}, {"if_none_match": '"e"'}, {"write_id": "id"},
+        ]
+        for value, options in [("é" * 16385, {}), *(("v", options) for options in others)]:
+            self.connect(found(), Response(204)).put("k", value, **options)
+            self.assertEqual(self.describe_puts(), "GET PUT", options)
+            self.assert_headers("x-starling-context", None, "c")
+
+    def test_put_reads_first_for_a_minute_after_a_refusal(self) -> None:
+        done = Response(204)
+        for refusal in failure(428, "context_required"), failure(400, "bad_request"):
+            bucket = self.connect(refusal, found(), failure(400, "bad_request"), refusal, found(), done, found(), done, done, done)
+            self.assert_fails(partial(bucket.put, "k", "v"), "bad_request", "not_applied")
+            bucket.put("k", "v")
+            bucket.put("k", "v")
+            self.client.bucket("other").put("k", "v")
+            with mock.patch("time.monotonic", return_value=time.monotonic() + 61):
+                bucket.put("k", "v")
+            self.assertEqual(self.describe_puts(), "PUT+read GET PUT PUT+read GET PUT GET PUT PUT+read PUT+read")
+            self.assertEqual({request.headers.get("x-starling-attempt") for request in self.sent}, {"1", None})
+
+    def test_refused_put_keeps_its_id_and_its_doubt_after_a_lost_response(self) -> None:
+        refusal = failure(428, "context_required")
+        write_id = self.connect(LOST, refusal, found(), Response(204)).put("k", "v").write_id
+        self.assert_headers("x-starling-write-id", write_id, write_id, None, write_id)
+        self.assert_headers("x-starling-attempt", "1", "2", None, None)
+        for fallback, context in ([failure(403, "lacks_role")], "*"), ([found(), failure(413, "too_large")], "c"):
+            with self.assertRaises(StarlingError) as caught:
+                self.connect(LOST, refusal, *fallback).put("k", "v")
+            error, write_id = caught.exception, self.sent[0].headers["x-starling-write-id"]
+            self.assertEqual((error.outcome, error.write_id, error.context), ("unknown", write_id, context))
+
+    def test_failed_put_is_repeated_as_the_same_request(self) -> None:
+        bucket = self.connect(LOST, Response(204), attempts=1)
+        with self.assertRaises(StarlingError) as caught:
+            bucket.put("k", "v")
+        bucket.put("k", "v", write_id=caught.exception.write_id, context=caught.exception.context)
+        self.assertEqual(self.describe_puts(), "PUT+read PUT+read")
+        self.assert_headers("x-starling-write-id", *[caught.exception.write_id] * 2)
+        self.assert_headers("x-starling-context", None, None)
+
+    def test_write_id_is_a_uuid_of_version_7_with_the_current_time(self) -> None:
+        bucket = self.connect(*[Response(204)] * 50)
+        for text in (str(bucket.put("k", "v").write_id) for _ in range(50)):
+            write_id = uuid.UUID(text)
+            self.assertEqual((str(write_id), write_id.variant, write_id.version), (text, uuid.RFC_4122, 7))
+            self.assertAlmostEqual(write_id.time / 1000, time.time(), delta=60)
+
+    def test_modification_time_is_parsed_in_every_month(self) -> None:
+        times = [datetime(2027, month, 28, 23, 59, 1, tzinfo=UTC) for month in range(1, 13)]
+        bucket = self.connect(*(found(headers={"last-modified": formatdate(t.timestamp(), usegmt=True)}) for t in times))
+        self.assertEqual([bucket.get_one("k").modified for _ in times], times)
+
     def test_duration_strings_are_sent_without_days(self) -> None:
         counter = self.connect(*[Response(200, json={"value": 1})] * 3).counter("k")
         for ttl in "1d12h", "1.5d", "90":
             counter.add(1, ttl=ttl, timeout="2s")
         for ttl in "", "30 days", "1d12", "never":
             self.assertRaisesRegex(ValueError, "invalid duration", counter.add, 1, ttl=ttl)
-        self.assertEqual([request.url.params["ttl"] for request in self.sent], ["129600000ms", "129600000ms", "90000ms"])
+        self.assertEqual([request.url.query["ttl"] for request in self.sent], ["129600000ms", "129600000ms", "90000ms"])
 
     def test_rejected_token_is_renewed_once(self) -> None:
         rejected = failure(401, "no_access")
@@ -82,11 +144,11 @@ class ClientTest(unittest.TestCase):
     def test_only_a_final_refusal_settles_an_earlier_attempt(self) -> None:
         for final, outcome in (False, "unknown"), (True, "not_applied"):
             refusal = Response(412, json={"code": "precondition", "message": "", "outcome": "not_applied", "final": final})
-            bucket = self.connect(httpx.ReadError(""), refusal)
+            bucket = self.connect(LOST, refusal)
             self.assert_fails(partial(bucket.put, "k", "v", context=None), "precondition", outcome)
 
     def test_failing_token_function_keeps_the_outcome(self) -> None:
-        bucket = self.connect(httpx.ReadError(""), failure(401, "no_access"), token=["a"].pop)
+        bucket = self.connect(LOST, failure(401, "no_access"), token=["a"].pop)
         self.assert_fails(lambda: bucket.counter("k").add(1), "token_unavailable", "unknown")
 
     def test_plain_http_to_another_machine_carries_the_token_only_if_allowed(self) -> None:
@@ -96,7 +158,7 @@ class ClientTest(unittest.TestCase):
         bucket.get("...")
         self.assertRaisesRegex(StarlingError, "no_access.*use HTTPS.*allow_token_over_http", bucket.get, "k")
         self.assert_headers("authorization", None, None)
-        self.assertEqual(self.sent[0].url.raw_path, b"/proxy/v1/kv/b/%2E%2E%2E")
+        self.assertEqual(self.sent[0].url.raw_path, "/proxy/v1/kv/b/%2E%2E%2E")
 
     def test_discovered_address_must_lead_to_the_expected_node(self) -> None:
         def roster(cluster: str, node: str) -> Response:
@@ -106,7 +168,7 @@ class ClientTest(unittest.TestCase):
         for cluster, node, port in ("c", "n2", 2), ("other", "n2", 1), ("c", "n9", 1):
             replies = roster("c", "n1"), failure(503, "not_ready"), roster(cluster, node), found(), found()
             self.connect(*replies, discovery=True).get("k")
-            self.assertEqual(self.sent[-1].url, f"http://localhost:{port}/v1/kv/b/k")
+            self.assertEqual(str(self.sent[-1].url), f"http://localhost:{port}/v1/kv/b/k")
 
     def test_derived_token_turns_discovery_off(self) -> None:
         self.connect(found(), discovery=True, token="sd_x").get("k")
@@ -125,7 +187,7 @@ class ClientTest(unittest.TestCase):
             self.assertEqual(self.sleep.called, is_delayed, code)
 
     def test_proxy_page_is_neither_a_missing_key_nor_a_successful_write(self) -> None:
-        bucket = self.connect(*(Response(status, text="<h1>") for status in (404, 200, 200)))
+        bucket = self.connect(*(Response(status, b"<h1>") for status in (404, 200, 200)))
         self.assert_fails(lambda: bucket.get("k"), "bad_response")
         self.assert_fails(lambda: bucket.put("k", "v", overwrite=True), "bad_response", "unknown")
         self.assert_fails(lambda: bucket.counter("k").add(1), "bad_response", "unknown")
@@ -191,10 +253,10 @@ class ClientTest(unittest.TestCase):
     def test_watch_outlasts_an_outage_and_catches_up_after_a_reset(self) -> None:
         kinds = ["synced", "reset", "future", "synced"]
         pages = [Response(200, json={"events": [{kind: True}], "cursor": str(i)}) for i, kind in enumerate(kinds)]
-        events = self.connect(httpx.ConnectError(""), *pages, attempts=1).watch(from_now=True)
+        events = self.connect(REFUSED, *pages, attempts=1).watch(from_now=True)
         with self.assertLogs("starling_kv"):
             self.assertEqual([event.type for event in itertools.islice(events, 3)], ["synced", "reset", "synced"])
-        queries = [str(request.url.params.remove("wait")) for request in self.sent[1:]]
+        queries = [request.url.without_query_params("wait").query_string for request in self.sent[1:]]
         self.assertEqual(queries, ["from=now&synced=true", "since=0", "since=1&synced=true", "since=2&synced=true"])
 
     def test_watch_does_not_go_back_in_time_after_a_large_value(self) -> None:
@@ -226,7 +288,7 @@ class ClientTest(unittest.TestCase):
 
     def test_early_write_id_is_replaced_only_if_no_attempt_may_have_been_applied(self) -> None:
         refused = failure(409, "write_id_expired", date=formatdate(time.time() - 100, usegmt=True))
-        bucket = self.connect(refused, httpx.ReadError(""), refused)
+        bucket = self.connect(refused, LOST, refused)
         self.assert_fails(lambda: bucket.counter("k").add(1), "write_id_expired", "unknown")
         self.assert_headers("x-starling-attempt", "1", "1", "2")
         first, second, third = (int(r.headers["x-starling-write-id"].replace("-", "")[:12], 16) for r in self.sent)
@@ -236,13 +298,14 @@ class ClientTest(unittest.TestCase):
 
 class AsyncClientTest(unittest.IsolatedAsyncioTestCase):
     async def test_cancellation_is_not_retried(self) -> None:
-        async def respond(request: httpx.Request) -> Response:
+        async def respond(request: Sent) -> Response:
             tokens.append(request.headers["authorization"])
             task.cancel()
             return await asyncio.sleep(1, found())
 
         tokens: list[str] = []
-        async with AsyncClient("localhost:1", token=mock.AsyncMock(return_value="t"), transport=httpx.MockTransport(respond)) as client:
+        self.enterContext(mock_network(respond))
+        async with AsyncClient("localhost:1", token=mock.AsyncMock(return_value="t"), discovery=False) as client:
             task = asyncio.create_task(client.bucket("b").get("k"))
             with self.assertRaises(asyncio.CancelledError):
                 await task

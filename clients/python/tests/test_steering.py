@@ -1,4 +1,4 @@
-"""These tests run in virtual time, against mock nodes named a, b and c. They check docs/retries.md#silent-nodes."""
+"""These tests check docs/retries.md#silent-nodes against mock nodes named a, b and c. Those of AsyncClient run in virtual time."""
 
 import asyncio
 import contextlib
@@ -8,13 +8,13 @@ import math
 import multiprocessing
 import selectors
 import threading
+import time
 import unittest
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 from unittest import mock
 
-import httpx
-from httpx import Request, Response
+from mocks import LOST, Response, Sent, mock_network
 from starling_kv import AsyncClient, Client, Get, Put, StarlingError
 
 Reaction = tuple[float, Response]  # A node's response, and the delay before it.
@@ -23,19 +23,19 @@ Reaction = tuple[float, Response]  # A node's response, and the delay before it.
 class Received(NamedTuple):
     node: str
     time: float
-    request: Request
+    request: Sent
 
 
 def failure(status: int, code: str) -> Response:
     return Response(status, json={"code": code, "message": code, "outcome": "not_applied"})
 
 
-def succeed(request: Request) -> Response:
+def succeed(request: Sent) -> Response:
     if request.url.path == "/v1/batch":
         return Response(200, json={"answers": [{"status": 204}]})
     if request.url.path == "/v1/cluster":
         nodes = [{"name": name, "client_addr": f"{name}:1", "member": True} for name in "abc"]
-        return Response(200, json={"cluster_id": "id", "node": request.url.host, "nodes": nodes})
+        return Response(200, json={"cluster_id": "id", "node": request.node, "nodes": nodes})
     if request.method == "GET" or not request.url.path.startswith("/v1/kv"):
         return Response(200, json={"events": [{"synced": True}], "cursor": "c", "removed": 1}, headers={"x-starling-context": "c"})
     return Response(204)
@@ -43,22 +43,14 @@ def succeed(request: Request) -> Response:
 
 class MockCluster(unittest.TestCase):
     def setUp(self) -> None:
-        self.now = 1000.0
-        self.enterContext(mock.patch("time.monotonic", lambda: self.now))
-        self.enterContext(mock.patch("time.time_ns", lambda: int((1.8e9 + self.now) * 1e9)))
-        self.latency = dict.fromkeys("abc", 0.001)
-        self.replies: dict[str, Callable[[Request], Response]] = {}
+        self.replies: dict[str, Callable[[Sent], Response]] = {}
         self.received: list[Received] = []
 
-    def receive(self, request: Request) -> float:
-        """Return how long the client waits for the response."""
-        self.received.append(Received(request.url.host, self.now, request))
-        return min(self.latency[request.url.host], float(request.extensions["timeout"]["read"]))
+    def receive(self, request: Sent) -> None:
+        self.received.append(Received(request.node, time.monotonic(), request))
 
-    def respond(self, request: Request, waited: float) -> Response:
-        if waited == request.extensions["timeout"]["read"]:
-            raise httpx.ReadTimeout("")
-        return self.replies.get(request.url.host, succeed)(request)
+    def respond(self, request: Sent) -> Response:
+        return self.replies.get(request.node, succeed)(request)
 
     def find(self, path: str = "/v1/kv") -> list[Received]:
         return [r for r in self.received if r.request.url.path.startswith(path)]
@@ -91,15 +83,25 @@ def in_virtual_time(test: Callable[[Any], Awaitable[None]]) -> Callable[[Any], N
 
 
 class AsyncSteeringTest(MockCluster):
+    def setUp(self) -> None:
+        super().setUp()
+        self.now = 1000.0
+        self.enterContext(mock.patch("time.monotonic", lambda: self.now))
+        self.enterContext(mock.patch("time.time_ns", lambda: int((1.8e9 + self.now) * 1e9)))
+        self.latency = dict.fromkeys("abc", 0.001)
+
     async def connect(self, nodes: str = "abc", rounds: int = 10, **settings: Any) -> None:
         """Create a client that has measured the latencies, and uses node a next."""
 
-        async def handle(request: Request) -> Response:
-            await asyncio.sleep(waited := self.receive(request))
-            return self.respond(request, waited)
+        async def handle(request: Sent) -> Response:
+            self.receive(request)
+            await asyncio.sleep(waited := min(self.latency[request.node], request.limit))
+            if waited == request.limit:
+                raise LOST
+            return self.respond(request)
 
-        self.transport = httpx.MockTransport(handle)
-        self.client = AsyncClient([f"{name}:1" for name in nodes], transport=self.transport, **settings)
+        self.enterContext(mock_network(handle))
+        self.client = AsyncClient([f"{name}:1" for name in nodes], **{"discovery": False, **settings})
         self.bucket = self.client.bucket("b")
         for _ in range(rounds * len(nodes)):
             await self.bucket.get("k")
@@ -182,6 +184,32 @@ class AsyncSteeringTest(MockCluster):
             self.assertEqual(self.list_nodes(), "ab")
 
     @in_virtual_time
+    async def test_final_refusal_of_a_retry_does_not_wait_for_the_first_attempt(self) -> None:
+        refusal = {"code": "precondition", "message": "", "outcome": "not_applied", "final": True}
+        await self.connect()
+        self.latency["a"], self.replies["b"] = math.inf, lambda _: Response(412, json=refusal)
+        with self.assertRaisesRegex(StarlingError, "precondition.*not_applied"):
+            await self.put()
+        self.assert_elapsed(1)
+
+    @in_virtual_time
+    async def test_final_refusal_in_a_batch_does_not_wait_for_the_first_attempt(self) -> None:
+        answer = {"status": 412, "error": {"code": "precondition", "message": "", "outcome": "not_applied", "final": True}}
+        await self.connect()
+        self.latency["a"], self.replies["b"] = math.inf, lambda _: Response(200, json={"answers": [answer]})
+        [result] = await self.client.batch([Put("b", "k", "v", if_match='"e"')])
+        self.assertRegex(str(result.error), "precondition.*not_applied")
+        self.assertLess(self.now - self.began, 2.1)
+
+    @in_virtual_time
+    async def test_put_falls_back_to_a_read_without_waiting_for_its_first_attempt(self) -> None:
+        await self.connect()
+        self.latency["a"], self.replies["b"] = math.inf, mock.Mock(side_effect=[failure(428, "context_required"), Response(204)])
+        write_id = (await self.bucket.put("k", "v")).write_id
+        self.assert_elapsed(1)
+        self.assertEqual([r.request.headers.get("x-starling-write-id") for r in self.find()], [write_id, write_id, None, write_id])
+
+    @in_virtual_time
     async def test_batch_with_a_refused_id_waits_for_the_first_attempt(self) -> None:
         await self.connect()
         refusal = {"status": 409, "error": {"code": "write_id_expired", "message": "", "outcome": "not_applied"}}
@@ -199,15 +227,15 @@ class AsyncSteeringTest(MockCluster):
         await self.connect(attempts=attempts)
         played: list[str] = []
 
-        async def handle(sent: Request) -> Response:
+        async def handle(sent: Sent) -> Response:
             if sent.method == "GET":
                 return succeed(sent)
             delay, response = script[min(len(played), len(script) - 1)]
-            played.append(sent.url.host + {"1": "1", None: "?"}.get(sent.headers.get("x-starling-attempt"), ""))
+            played.append(sent.node + {"1": "1", None: "?"}.get(sent.headers.get("x-starling-attempt"), ""))
             await asyncio.sleep(delay)
             return response
 
-        with mock.patch.object(self.transport, "handler", handle):
+        with mock_network(handle):
             try:
                 result = await request()
             except StarlingError as error:
@@ -370,66 +398,87 @@ class AsyncSteeringTest(MockCluster):
 
 
 class SyncSteeringTest(MockCluster):
-    def connect(self, **settings: Any) -> None:
-        """Create a client whose node a has just gone silent. Its probes block until probe_ends is set."""
+    """Threads need real time, so these tests shorten the delays, and check only the order of events."""
 
-        def handle(request: Request) -> Response:
-            waited = self.receive(request)
+    def setUp(self) -> None:
+        super().setUp()
+        self.enterContext(mock.patch.multiple("starling_kv._steering", _MIN_RETRY_DELAY=0.2, _FIRST_LATE_DELAY=0.1, _MIN_LATE_DELAY=0.1))
+
+    def connect(self, silent: str = "a", **settings: Any) -> None:
+        """Create a client that uses node a next. The silent nodes hold their requests until resumed is set."""
+
+        def handle(request: Sent) -> Response:
+            self.receive(request)
             if request.url.path == "/readyz":
                 self.probes.append(threading.current_thread())
                 self.probe_began.set()
-                self.assertTrue(self.probe_ends.wait(20))
-                return Response(200)
-            self.now += waited
-            return self.respond(request, waited)
+            if request.node in silent and request.url.path != "/v1/livez":
+                self.assertTrue(self.resumed.wait(20))
+            return self.respond(request)
 
-        def sleep(seconds: float) -> None:
-            self.now += seconds
-
-        self.enterContext(mock.patch("time.sleep", sleep))
-        self.probes: list[threading.Thread] = []
-        self.probe_began, self.probe_ends = threading.Event(), threading.Event()
-        self.client = self.enterContext(Client(["a:1", "b:1", "c:1"], transport=httpx.MockTransport(handle), **settings))
-        self.addCleanup(self.probe_ends.set)
-        self.bucket = self.client.bucket("b")
-        for _ in range(3):
-            self.bucket.put("k", "v")
         self.received.clear()
-        self.latency["a"], self.began = math.inf, self.now
+        self.probes: list[threading.Thread] = []
+        self.probe_began, self.resumed = threading.Event(), threading.Event()
+        self.enterContext(mock_network(handle))
+        self.client = self.enterContext(Client(["a:1", "b:1", "c:1"], discovery=False, **settings))
+        self.addCleanup(self.resumed.set)
+        self.bucket = self.client.bucket("b")
 
     def start_probe(self) -> None:
-        """The probe is due by the time that this read has left node a."""
-        self.bucket.get("k")
-        self.assertTrue(self.probe_began.wait(20))
+        while not self.probe_began.wait(0.01):
+            self.bucket.get("k")
 
-    def test_write_leaves_after_a_second_under_the_same_id(self) -> None:
-        self.connect()
-        self.bucket.put("k", "v", context=None)
-        self.assertAlmostEqual(self.now - self.began, 1, delta=0.1)
-        self.assertEqual(self.list_headers("x-starling-attempt"), ["1", "2"])
-        self.assertEqual(len(set(self.list_headers("x-starling-write-id"))), 1)
+    def test_every_kind_of_request_leaves_a_silent_node(self) -> None:
+        requests: dict[str, Callable[[], object]] = {
+            "get": lambda: self.bucket.get("k"), "put": lambda: self.bucket.put("k", "v"), "delete": lambda: self.bucket.delete("k"),
+            "exclusive": lambda: self.bucket.put("k", "v", exclusive=True), "if_match": lambda: self.bucket.put("k", "v", if_match='"e"'),
+            "batch": lambda: self.client.batch([Put("b", "k", "v")]), "atomic": lambda: self.client.atomic([Put("b", "k", "v")]),
+        }
+        for name, request in requests.items():
+            with self.subTest(name):
+                self.connect()
+                request()
+                first, second = (r.request for r in self.find("/v1") if r.request.url.path != "/v1/livez")
+                self.assertEqual((first.node, second.node, first.content), ("a", "b", second.content))
+                self.assertEqual(first.headers | ({} if name == "get" else {"x-starling-attempt": "2"}), second.headers)
 
-    def test_last_healthy_node_gets_the_full_time(self) -> None:
-        self.connect()
-        self.latency = dict.fromkeys("abc", 3)
-        self.bucket.get("k")
-        self.assertEqual(self.list_nodes(), "abc")
+    def test_write_leaves_two_silent_nodes(self) -> None:
+        self.connect(silent="ab")
+        write_id = self.bucket.put("k", "v").write_id
+        self.assertEqual((self.list_nodes(), self.list_headers("x-starling-attempt")), ("abc", ["1", "2", "3"]))
+        self.assertEqual(self.list_headers("x-starling-write-id"), [write_id] * 3)
 
-    def test_deleting_a_collection_gets_the_full_time(self) -> None:
-        self.connect()
-        self.latency["a"] = 30
-        self.bucket.set("k").delete()
-        self.assertEqual(self.list_nodes("/"), "a")
+    def test_refused_retry_waits_for_the_first_attempt(self) -> None:
+        def refuse(_: Sent) -> Response:
+            threading.Timer(0.05, self.resumed.set).start()
+            return failure(412, "precondition")
 
-    def test_conditional_write_stays_at_its_node(self) -> None:
         self.connect()
-        self.latency["a"] = 5
-        self.bucket.put("k", "v", exclusive=True)
-        self.assertEqual(self.list_nodes("/"), "a")
+        self.replies |= {"a": lambda _: Response(204, headers={"etag": "first"}), "b": refuse}
+        self.assertEqual(self.bucket.put("k", "v", exclusive=True).etag, "first")
+
+    def test_first_attempt_is_confirmed_while_its_retry_is_in_doubt(self) -> None:
+        def hold(request: Sent) -> Response:
+            self.resumed.set()
+            self.assertTrue(is_over.wait(20))
+            return succeed(request)
+
+        is_over = threading.Event()
+        self.connect(attempts=2)
+        self.addCleanup(is_over.set)
+        self.replies["b"] = hold
+        self.bucket.put("k", "v")
+        self.assertEqual((self.list_nodes(), self.list_headers("x-starling-attempt")), ("aba", ["1", "2", "3"]))
+
+    def test_token_function_runs_in_the_callers_thread_during_a_race(self) -> None:
+        self.connect(token=lambda: str(threading.get_ident()), allow_token_over_http=True)
+        self.replies["b"] = mock.Mock(side_effect=[failure(401, "no_access"), Response(204)])
+        self.bucket.put("k", "v")
+        self.assertEqual(self.list_headers("authorization"), [f"Bearer {threading.get_ident()}"] * 3)
 
     def test_steering_can_be_turned_off(self) -> None:
         self.connect(steering=False)
-        self.latency["a"] = 5
+        threading.Timer(0.3, self.resumed.set).start()
         for _ in range(4):
             self.bucket.get("k")
         self.assertEqual(self.list_nodes("/"), "abca")
@@ -438,23 +487,20 @@ class SyncSteeringTest(MockCluster):
         self.connect()
         self.start_probe()
         for _ in range(6):
-            self.now += 0.5
             self.bucket.get("k")
         self.assertEqual(self.list_nodes().count("a"), 1)
-        [probe] = self.probes
+        probe = self.probes[0]
         self.assertTrue(probe.is_alive() and probe.daemon)
-        self.latency["a"] = 0.001
-        self.probe_ends.set()
+        self.resumed.set()
         probe.join()
         self.bucket.get("k")
         self.assertEqual(self.list_nodes()[-1], "a")
 
     def test_child_neither_relies_on_nor_waits_for_the_probe_of_its_parent(self) -> None:
         def check() -> None:
-            self.probe_began, self.probe_ends = threading.Event(), threading.Event()
-            self.now += 5
+            self.probe_began, self.resumed = threading.Event(), threading.Event()
             self.start_probe()
-            self.probe_ends.set()
+            self.resumed.set()
             self.client.close()
             self.assertFalse(self.probes[-1].is_alive())
 
