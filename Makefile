@@ -131,6 +131,12 @@ compare: build ## measure Starling beside other stores and the limits, ROUNDS (5
 	bin/starling bench compare --rounds=$(ROUNDS) --json=bin/compare.json --svg=bin/compare.svg \
 		$(addprefix --cassandra=,$(wildcard bin/cassandra))
 
+.PHONY: bench-clients
+bench-clients: build ## measure the Python and TypeScript clients beside those of NATS and Redis; OPTIONS=--help lists more (needs pip and npm)
+	rm -rf bin/clients
+	bench/clients/install.sh . bin/clients --peers
+	bin/starling bench clients bin/clients $(OPTIONS)
+
 .PHONY: cassandra
 cassandra: ## fetch the jars of Apache Cassandra into bin/cassandra, for the benchmarks; needs Maven
 	rm -rf bin/cassandra

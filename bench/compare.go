@@ -18,6 +18,8 @@ type System struct {
 	Name    string
 	Version string
 	Setting string // human-readable description of the configuration
+	// Note, if set, says how the system was run differently from the others. Charts show it.
+	Note string
 	// Missing, if set, says why the system is unavailable and how to install it. The system is then skipped.
 	Missing string
 	// Variants are the ways of using the system, such as with or without synced writes. They are measured one
@@ -50,6 +52,8 @@ type Instance interface {
 	// Dial returns the function that opens connections configured for the variant v. If preload is true, the
 	// connections are for filling the store, and their writes overwrite any existing value.
 	Dial(v Variant, preload bool) Dial
+	// Endpoints returns the addresses or URLs that a client of the system is given.
+	Endpoints() []string
 	PIDs() []int
 	// Stop stops the processes and waits for them to exit, or suspends them (see [System.MaxJITWarmUp]).
 	Stop() error

@@ -43,6 +43,8 @@ func (i *fakeInstance) Dial(v Variant, preload bool) Dial {
 	return i.store.dial
 }
 
+func (i *fakeInstance) Endpoints() []string { return nil }
+
 func (i *fakeInstance) PIDs() []int { return nil }
 
 func (i *fakeInstance) Stop() error {

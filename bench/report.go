@@ -56,6 +56,7 @@ type ReportSystem struct {
 	Name    string `json:"name"`
 	Version string `json:"version,omitempty"`
 	Setting string `json:"setting,omitempty"`
+	Note    string `json:"note,omitempty"`
 	Missing string `json:"missing,omitempty"`
 
 	WarmUp *JITWarmUp `json:"warm_up,omitempty"` // only for a system with a just-in-time compiler
@@ -80,7 +81,8 @@ type ReportCell struct {
 	P50        float64 `json:"p50_ms"`
 	P99        float64 `json:"p99_ms"`
 	P999       float64 `json:"p99_9_ms"`
-	Per100k    float64 `json:"cpu_per_100k"` // CPU seconds of all servers per 100,000 requests
+	Per100k    float64 `json:"cpu_per_100k"`        // CPU seconds of all servers per 100,000 requests
+	Client     float64 `json:"client_cpu_per_100k"` // the same for the load generator, including the client library
 	Costs      Costs   `json:"per_request,omitzero"`
 	Others     float64 `json:"other_cores"` // cores used by other processes during the measurement
 	Failed     int64   `json:"failed"`      // failed requests, summed over all repetitions of the measurement
@@ -114,7 +116,7 @@ func VariantName(system string, sync bool) string {
 func (c *Comparison) buildReport(measured map[string]*cell, warmUps map[string]*JITWarmUp) *Report {
 	r := &Report{Config: c.reportConfig()}
 	for _, s := range c.Systems {
-		r.Systems = append(r.Systems, ReportSystem{s.Name, s.Version, s.Setting, s.Missing, warmUps[s.Name]})
+		r.Systems = append(r.Systems, ReportSystem{s.Name, s.Version, s.Setting, s.Note, s.Missing, warmUps[s.Name]})
 	}
 	for _, row := range c.Rows {
 		out := ReportRow{Row: row}
@@ -147,6 +149,7 @@ func (c *cell) buildCell(v Variant) ReportCell {
 		P99:     Median(of(func(r Result) float64 { return r.Latency.P99 })),
 		P999:    Median(of(func(r Result) float64 { return r.Latency.P999 })),
 		Per100k: Median(of(func(r Result) float64 { return r.cpuOrZero().Per100k })),
+		Client:  Median(of(func(r Result) float64 { return Ratio(100_000*r.cpuOrZero().Client, float64(r.Done)) })),
 		Others:  Median(of(func(r Result) float64 { return r.cpuOrZero().Others / r.Seconds })),
 		Costs: Costs{
 			Calls:    Median(of(func(r Result) float64 { return r.cpuOrZero().Costs.Calls })),

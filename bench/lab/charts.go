@@ -169,6 +169,9 @@ func buildThroughputChart(r *bench.Report) picture.BarChart {
 	}
 	addStoreNotes(&chart)
 	for _, s := range r.Systems {
+		if s.Note != "" {
+			chart.Notes = append(chart.Notes, s.Note)
+		}
 		if s.Name == cassandraSystem {
 			addWarmUpNotes(&chart, s.WarmUp, 0)
 		}
@@ -213,7 +216,7 @@ func (r *GrayComparison) buildLatencyChart() picture.BarChart {
 		runs = r.Runs
 	} else {
 		chart.Notes = append(chart.Notes, "Each client is given all nodes, including the faulty one. Every write is synced.",
-			"The clients of Cassandra and etcd imitate the official ones, with more retries. Only Starling's hedges reads.")
+			"Each store is used through its own Go client. Only Starling's avoids slow nodes and hedges reads.")
 	}
 	for i, run := range runs {
 		if i == 0 || run.Fault != runs[i-1].Fault {

@@ -3,6 +3,7 @@ package lab
 import (
 	"cmp"
 	"context"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -18,7 +19,6 @@ import (
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/bench/peers"
 	"github.com/starling-kv/starling/bench/skeleton"
-	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/node"
 )
@@ -26,7 +26,11 @@ import (
 // Compare is the command that measures Starling against two reference servers and other stores.
 type Compare struct {
 	CompareFlags
+	StarlingFlags
 	CassandraFlags
+
+	//nolint:lll // a tag cannot be split
+	Put string `default:"default" enum:"default,overwrite,context" help:"How Starling's client writes: default (no options), overwrite, or context (with the key's latest context)."`
 }
 
 // CompareFlags holds the flags that [Compare] and [TLS] share.
@@ -35,7 +39,7 @@ type CompareFlags struct {
 	Seconds     float64       `default:"5" help:"Measured seconds for each row in each round."`
 	Settle      time.Duration `default:"30s" help:"Unmeasured load after each start, to fill the caches."`
 	WarmUp      time.Duration `default:"2s" help:"Unmeasured load before each row."`
-	Connections int           `default:"64" help:"Number of connections, except for the rows mix-16 and mix-4."`
+	Connections int           `default:"64" help:"Number of concurrent callers, except for the rows mix-16 and mix-4."`
 	Keys        int64         `default:"1000000" help:"Number of keys with 100-byte values."`
 	LargeKeys   int64         `default:"100000" help:"Number of keys with 1 KiB values."`
 	KeySize     int           `default:"16" help:"Key size in bytes."`
@@ -60,6 +64,9 @@ with the load generator. Each system has one data set per value size, which is
 filled once and kept between rounds. After each start, the system is loaded for
 --settle before it is measured. A system that fails is skipped from then on.
 
+Every store is used through its usual Go client, which all callers share.
+--put, --nodes and --tls apply only to Starling.
+
 Two reference servers show upper bounds: the echo server for the HTTP library,
 and the skeleton for a three-node quorum store without any guarantees. Stores
 that are not installed are skipped. To install them on Debian:
@@ -71,18 +78,22 @@ while other systems run. The system "cassandra" uses the batch commit log, and
 
 Examples:
   starling bench compare --json compare.json --svg compare.svg
-  starling bench compare --only skeleton,starling --rows mix --rounds 1 --keys 100000`
+  starling bench compare --only skeleton,starling --rows mix --rounds 1 --keys 100000
+  starling bench compare --only starling,etcd --connections 256 --put overwrite --tls --nodes 9`
 }
 
 // Validate checks the flags after they are parsed.
 func (c *Compare) Validate() error {
-	return cmp.Or(c.CompareFlags.Validate(), c.CassandraFlags.Validate())
+	if len(c.Only) > 0 && !slices.Contains(c.Only, bench.Starling) && (c.Put != putDefault || !c.isDefault()) {
+		return errors.New("--put, --nodes and --tls apply only to Starling: add starling to --only")
+	}
+	return cmp.Or(c.CompareFlags.Validate(), c.StarlingFlags.Validate(), c.CassandraFlags.Validate())
 }
 
 // Validate checks the flags after they are parsed.
 func (c *CompareFlags) Validate() error {
-	if c.Rounds < 1 || c.Seconds <= 0 || c.Keys < 1 || c.LargeKeys < 1 {
-		return errors.New("--rounds, --seconds, --keys and --large-keys must be positive")
+	if c.Rounds < 1 || c.Seconds <= 0 || c.Keys < 1 || c.LargeKeys < 1 || c.Connections < 1 {
+		return errors.New("--rounds, --seconds, --connections, --keys and --large-keys must be positive")
 	}
 	if c.Settle < 0 || c.WarmUp < 0 || c.Overwrites < 0 {
 		return errors.New("--settle, --warm-up and --overwrites must not be less than 0")
@@ -97,7 +108,8 @@ func (c *Compare) Measure(ctx context.Context, p *Program) (Outcome, error) {
 		return Outcome{}, err
 	}
 	return c.runComparison(ctx, p, func(dir, memory string) []bench.System {
-		return append(p.allSystems(ctx, c.PortBase, dir, memory), c.listCassandraSystems(cassandra, c.PortBase, dir)...)
+		starling := c.newSystem(p, c.PortBase, dir, c.Put)
+		return append(p.allSystems(ctx, starling, c.PortBase, dir, memory), c.listCassandraSystems(cassandra, c.PortBase, dir)...)
 	})
 }
 
@@ -196,9 +208,10 @@ func comparisonTable(r *bench.Report) (t Table) {
 			t.addLinef("%s: %v", s.Name, s.WarmUp)
 		}
 	}
-	t.addLinef("CPU is the CPU seconds of all servers per 100,000 requests; OTHERS is the cores used by other processes;")
-	t.addLinef("FAILED counts failed requests, and reads that found no value.")
-	t.addRow("ROW", "SYSTEM", "PER SECOND", "FROM", "TO", "P50 ms", "P99", "P99.9", "CPU", "/SKELETON", "STARLING/IT", "OTHERS", "FAILED")
+	t.addLinef("CPU is the CPU seconds of all servers per 100,000 requests, and CLIENT those of the load generator;")
+	t.addLinef("OTHERS is the cores used by other processes; FAILED counts failed requests, and reads that found no value.")
+	t.addRow("ROW", "SYSTEM", "PER SECOND", "FROM", "TO", "P50 ms", "P99", "P99.9", "CPU", "CLIENT",
+		"/SKELETON", "STARLING/IT", "OTHERS", "FAILED")
 	known := func(v float64) string {
 		if v == 0 {
 			return "-"
@@ -209,7 +222,7 @@ func comparisonTable(r *bench.Report) (t Table) {
 		for _, c := range row.Cells {
 			t.addRow(row.Name, c.Variant, formatCount(c.Throughput), formatCount(c.Slowest), formatCount(c.Fastest), known(c.P50),
 				known(c.P99), known(c.P999),
-				known(c.Per100k), known(c.OfSkeleton), known(c.StarlingOver), known(c.Others), c.Failed+c.Missing)
+				known(c.Per100k), known(c.Client), known(c.OfSkeleton), known(c.StarlingOver), known(c.Others), c.Failed+c.Missing)
 		}
 	}
 	return t
@@ -220,7 +233,7 @@ const peerPorts = 500
 
 // allSystems returns all systems except Cassandra, in the order of measurement. They use the ports from base
 // upward. The argument memory is a directory on an in-memory file system, or empty if there is none.
-func (p *Program) allSystems(ctx context.Context, base int, dir, memory string) []bench.System {
+func (p *Program) allSystems(ctx context.Context, starling bench.System, base int, dir, memory string) []bench.System {
 	at := func(name string) peers.Location {
 		return peers.Location{Dir: filepath.Join(dir, name), Port: base + peerPorts}
 	}
@@ -231,8 +244,7 @@ func (p *Program) allSystems(ctx context.Context, base int, dir, memory string) 
 		echo,
 		p.builtinSystem(bench.Skeleton, dir, three, skeletonNode(three),
 			"3 processes, HTTP, frames, badger with one write per replica and put and no read, w=2, r=2, last write wins"),
-		p.builtinSystem(bench.Starling, dir, three, p.Serve(three, new(Setup).nodeSettings()),
-			"3 nodes, n=3, w=2, r=2, writes with tokens; default settings of starling serve"),
+		starling,
 		peers.Etcd(ctx, at("etcd"), false, ""),
 		peers.Etcd(ctx, at("etcd-no-fsync"), true, memory),
 		peers.Redis(ctx, at("redis"), "everysec"),
@@ -266,15 +278,12 @@ func echoNode(_ devcluster.Workspace, n devcluster.Node) []string {
 	return []string{"bench", bench.Echo, exitWithParent, "--listen=" + n.Listen, "--admin=" + n.Admin}
 }
 
-// builtinSystem returns a system whose servers are run by this binary. It has one variant with synced writes
-// and one without.
+// builtinSystem returns a system whose servers are run by this binary, and get their load without a client library. It has one
+// variant with synced writes and one without.
 func (p *Program) builtinSystem(name, dir string, plan devcluster.Plan, args Args, setting string) bench.System {
 	return bench.System{
 		Name: name, Version: buildRevision(), Setting: setting, Tokens: name == bench.Starling,
-		Variants: []bench.Variant{
-			{Name: bench.VariantName(name, false)},
-			{Name: bench.VariantName(name, true), Sync: true, WritesOnly: true},
-		},
+		Variants: listSyncVariants(name),
 		Start: func(ctx context.Context, store string) (bench.Instance, error) {
 			home := filepath.Join(dir, name, store)
 			c, err := p.Start(ctx, plan, home, args)
@@ -283,43 +292,40 @@ func (p *Program) builtinSystem(name, dir string, plan devcluster.Plan, args Arg
 	}
 }
 
+// listSyncVariants returns the variants of a system in which each write chooses whether it is synced.
+func listSyncVariants(name string) []bench.Variant {
+	return []bench.Variant{{Name: bench.VariantName(name, false)}, {Name: bench.VariantName(name, true), Sync: true, WritesOnly: true}}
+}
+
 // instance is a running cluster of Starling or of a reference server. It implements [bench.Instance].
 type instance struct {
 	*Cluster
 
-	secretFile string // file with the cluster secret; set only if clients use HTTPS
+	roots *x509.CertPool // set only if clients use HTTPS
+}
+
+// Endpoints returns the client URLs of the nodes, with the scheme that clients use.
+func (i instance) Endpoints() []string {
+	all := i.Cluster.Endpoints()
+	if i.roots != nil {
+		for n, endpoint := range all {
+			all[n] = strings.Replace(endpoint, "http://", "https://", 1)
+		}
+	}
+	return all
 }
 
 // Dial returns connections whose query parameter selects synced or unsynced writes, as v requires. Writes
 // that fill the store before a measurement are never synced.
 func (i instance) Dial(v bench.Variant, preload bool) bench.Dial {
 	link := bench.HTTP{
-		Endpoints: i.Endpoints(), Bucket: skeleton.Bucket, Timeout: Timeout,
+		Endpoints: i.Endpoints(), Roots: i.roots, Bucket: skeleton.Bucket, Timeout: Timeout,
 		Query: url.Values{"n": {"3"}, "r": {"2"}, "w": {"2"}}, WriteQuery: url.Values{"sync": {strconv.FormatBool(v.Sync && !preload)}},
 	}
 	if preload {
 		link.WriteQuery = Overwriting()
 	}
-	if i.secretFile == "" {
-		return link.Dial
-	}
-	for n, endpoint := range link.Endpoints {
-		link.Endpoints[n] = strings.Replace(endpoint, "http://", "https://", 1)
-	}
-	text, err := os.ReadFile(i.secretFile)
-	var known secret.Set
-	if err == nil {
-		known, err = secret.Parse(string(text))
-	}
-	if err == nil {
-		link.Roots, err = known.Roots()
-	}
-	return func(ctx context.Context, n int) (bench.Conn, error) {
-		if err != nil {
-			return nil, err
-		}
-		return link.Dial(ctx, n)
-	}
+	return link.Dial
 }
 
 // TLS is the command that measures the cost of TLS.
@@ -347,11 +353,14 @@ func (c *TLS) Measure(ctx context.Context, p *Program) (Outcome, error) {
 		start := secured.Start
 		secured.Start = func(ctx context.Context, store string) (bench.Instance, error) {
 			i, err := start(ctx, store)
-			if own, ok := i.(instance); ok {
-				own.secretFile = filepath.Join(dir, bench.Starling, store, "secret")
-				return own, err
+			own, ok := i.(instance)
+			if err != nil || !ok {
+				return i, err
 			}
-			return i, err
+			if _, own.roots, err = readTrust(filepath.Join(dir, bench.Starling, store)); err != nil {
+				return nil, errors.Join(err, own.Stop())
+			}
+			return own, nil
 		}
 		unprotected := new(Setup).nodeSettings()
 		unprotected["plain-peers"] = yes

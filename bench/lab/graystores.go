@@ -156,7 +156,7 @@ func (p *Program) startStarling(
 	if err != nil {
 		return nil, errors.Join(err, nodes.Stop())
 	}
-	cluster.dial = func(context.Context, int) (bench.Conn, error) { return clientConn{ctx, shared}, nil }
+	cluster.dial = dialClient(shared, client.Write{})
 	cluster.stop = func() error {
 		shared.Close()
 		return nodes.Stop()
@@ -174,53 +174,22 @@ func startEtcd(ctx context.Context, program string, port int, at grayPlacement, 
 	if at.role == roleLeader {
 		leader = at.victim()
 	}
-	if err := nodes.MoveLeader(ctx, leader); err != nil {
+	if store == storeEtcdAll {
+		at.serving = at.nodes
+	}
+	dial, err := nodes.DialFirst(at.serving)
+	if err == nil {
+		err = nodes.MoveLeader(ctx, leader)
+	}
+	if err != nil {
 		nodes.Kill()
 		return nil, err
-	}
-	dial := nodes.DialShared(at.serving)
-	if store == storeEtcdAll {
-		dial = nodes.DialBalanced()
 	}
 	return &grayCluster{
 		pids: nodes.PIDs(), dial: dial, fill: nodes.Dial(bench.Variant{}, true),
 		stop: func() error {
-			nodes.Kill()
+			nodes.Kill() // Stop would be slower, because each leader first hands over to another node
 			return nil
 		},
 	}, nil
-}
-
-// clientConn sends requests through a Go client with its default settings, which all connections share. It
-// implements [bench.Conn].
-type clientConn struct {
-	ctx    context.Context
-	client *client.Client
-}
-
-func (c clientConn) Get(key []byte) (bench.Reply, error) {
-	ctx, cancel := context.WithTimeout(c.ctx, Timeout)
-	defer cancel()
-	o, err := c.client.Get(ctx, client.Key{Bucket: Bucket, Name: string(key)}, client.Read{})
-	if client.IsNotFound(err) {
-		return bench.Reply{}, nil
-	}
-	return bench.Reply{Found: true, Siblings: len(o.Siblings), Token: []byte(o.Context)}, toStatusError(err)
-}
-
-func (c clientConn) Put(key, value, token []byte) (bench.Reply, error) {
-	ctx, cancel := context.WithTimeout(c.ctx, Timeout)
-	defer cancel()
-	w, err := c.client.Put(ctx, client.Key{Bucket: Bucket, Name: string(key)}, client.Value{Data: value}, client.Write{Context: string(token)})
-	return bench.Reply{Found: true, Siblings: w.Siblings, Token: []byte(w.Context)}, toStatusError(err)
-}
-
-func (clientConn) Close() error { return nil }
-
-// toStatusError converts an error response, so that it is counted under its code. It returns other errors unchanged.
-func toStatusError(err error) error {
-	if code := client.CodeOf(err); code != "" {
-		return &bench.StatusError{Status: string(code)}
-	}
-	return err
 }

@@ -41,7 +41,7 @@ func TestComparisonTable(t *testing.T) {
 		},
 		Rows: []bench.ReportRow{{Row: bench.Row{Name: "mix"}, Cells: []bench.ReportCell{{
 			Variant: "starling async", Throughput: 45678.9, Slowest: 44000, Fastest: 47000, P50: 1.25, P99: 3.5, P999: 9,
-			Per100k: 3.14, OfSkeleton: 0.87, StarlingOver: 1, Others: 0.4, Failed: 1, Missing: 2,
+			Per100k: 3.14, Client: 2.5, OfSkeleton: 0.87, StarlingOver: 1, Others: 0.4, Failed: 1, Missing: 2,
 		}}}},
 	}
 	golden, err := os.ReadFile("testdata/comparison.txt")

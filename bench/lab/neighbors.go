@@ -3,12 +3,9 @@ package lab
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"fmt"
-	"io"
 	"net"
 	"net/http"
-	"os"
 	"strconv"
 	"strings"
 	"sync"
@@ -16,9 +13,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/base/deadline"
-	"github.com/starling-kv/starling/internal/dev/devcluster"
 )
 
 // Neighbors is the command that measures a modest user beside a greedy one.
@@ -95,54 +90,23 @@ type greed struct {
 
 type neighborTrial struct {
 	*trial
+	admin
 
-	report                  *NeighborsReport
-	table                   Table
-	adminToken, greedyToken string
-}
-
-// sendAsAdmin returns the body of a successful response.
-func (n *neighborTrial) sendAsAdmin(ctx context.Context, method, url, body string) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, Timeout)
-	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, method, url, strings.NewReader(body))
-	if err != nil {
-		return nil, err
-	}
-	req.Header.Set("Authorization", "Bearer "+n.adminToken)
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = resp.Body.Close() }()
-	reply, err := io.ReadAll(resp.Body)
-	if resp.StatusCode >= http.StatusMultipleChoices {
-		return nil, fmt.Errorf("%s %s: %s: %s", method, url, resp.Status, reply)
-	}
-	return reply, err
+	report      *NeighborsReport
+	table       Table
+	greedyToken string
 }
 
 // prepareUsers creates both tokens and the large value, and turns authentication on.
 func (n *neighborTrial) prepareUsers(ctx context.Context) error {
-	text, err := os.ReadFile(devcluster.Workspace{Path: n.dir}.Secret())
-	if err != nil {
-		return err
-	}
-	secrets, err := secret.Parse(string(text))
+	secrets, err := readSecret(n.dir)
 	if err != nil {
 		return err
 	}
 	node := n.Nodes[0].Client
-	n.adminToken, n.link.Endpoints = secrets.Admins().Token(), []string{node}
+	n.admin, n.link.Endpoints = admin{secrets.Admins().Token()}, []string{node}
 	for _, token := range []*string{&n.link.Token, &n.greedyToken} {
-		reply, err := n.sendAsAdmin(ctx, http.MethodPost, node+"/v1/tokens", `{"role": "write"}`)
-		if err != nil {
-			return err
-		}
-		created := struct {
-			Token *string `json:"token"`
-		}{token}
-		if err := json.Unmarshal(reply, &created); err != nil {
+		if *token, err = n.createToken(ctx, n.Cluster); err != nil {
 			return err
 		}
 	}

@@ -9,6 +9,8 @@ import (
 	"syscall"
 	"time"
 
+	gocql "github.com/apache/cassandra-gocql-driver/v2"
+
 	"github.com/starling-kv/starling/bench"
 )
 
@@ -39,8 +41,8 @@ func (c Cassandra) System(at Location, mode CommitLog, maxWarmUp time.Duration) 
 		Start: func(ctx context.Context, store string) (_ bench.Instance, err error) {
 			if running == nil {
 				running, err = c.Start(ctx, at, slices.Repeat([]string{at.Dir}, CassandraNodes), mode)
-			} else {
-				err = running.signalNodes(syscall.SIGCONT)
+			} else if err = running.signalNodes(syscall.SIGCONT); err == nil {
+				err = running.openSession(ctx, at)
 			}
 			if err != nil {
 				return nil, err
@@ -75,86 +77,68 @@ func (i cassandraInstance) Dial(bench.Variant, bool) bench.Dial { return i.table
 
 // Stop suspends the nodes. It fails if one was lost, because the results are then not those of a healthy cluster.
 func (i cassandraInstance) Stop() error {
-	return errors.Join(i.session.checkConnections(), i.signalNodes(syscall.SIGSTOP))
+	i.closeClients() // the driver would take suspended nodes for failed ones
+	return errors.Join(i.checkProcesses(), i.signalNodes(syscall.SIGSTOP))
 }
 
 // CassandraCluster is a running Cassandra cluster, and a client that is connected to all its nodes.
 type CassandraCluster struct {
-	nodes   *cluster
-	session cqlSession
-	tables  map[string]*cqlTable
+	*cluster
+
+	session *gocql.Session
+	tables  map[string]bench.Dial
 }
 
 // Start starts a cluster, and waits until its nodes have found each other. Node i keeps its data below
 // dirs[i], of which there must be [CassandraNodes].
 func (c Cassandra) Start(ctx context.Context, at Location, dirs []string, mode CommitLog) (*CassandraCluster, error) {
-	if err := at.checkPorts(ctx, 2*CassandraNodes); err != nil {
-		return nil, err
-	}
-	nodes, err := startCluster(CassandraNodes, func(i int) (*process, error) { return c.startNode(ctx, at, i, dirs[i], mode) })
+	nodes, err := startCluster(ctx, at, CassandraNodes, func(i int) (*process, error) { return c.startNode(ctx, at, i, dirs[i], mode) })
 	if err != nil {
 		return nil, err
 	}
-	running := &CassandraCluster{nodes: nodes, tables: map[string]*cqlTable{}}
-	if _, err := nodes.awaitReady(ctx, func(ctx context.Context) error { return running.connectNodes(ctx, at) }); err != nil {
-		running.Kill()
+	running := &CassandraCluster{cluster: nodes}
+	if err := running.openSession(ctx, at); err != nil {
 		return nil, err
 	}
 	return running, nil
 }
 
-// connectNodes opens the connections that are still missing. It returns nil once each node can reach all others.
-func (c *CassandraCluster) connectNodes(ctx context.Context, at Location) error {
-	for i := len(c.session); i < CassandraNodes; i++ {
-		conn, err := dialCQL(ctx, at.address(i))
-		if err != nil {
-			return err
-		}
-		c.session = append(c.session, conn)
+// openSession connects a new client once all nodes are ready. If that fails, it stops the nodes.
+func (c *CassandraCluster) openSession(ctx context.Context, at Location) error {
+	_, err := c.awaitReady(ctx, func(ctx context.Context) (err error) {
+		c.session, err = connectCassandra(ctx, at)
+		return err
+	})
+	if err == nil {
+		c.tables, c.closers = map[string]bench.Dial{}, append(c.closers, c.session.Close)
 	}
-	// This built-in keyspace has three replicas too, so a read at the consistency level ALL needs every node.
-	const probe = "SELECT status FROM system_distributed.view_build_status WHERE keyspace_name = 'k' AND view_name = 'v'"
-	for _, conn := range c.session {
-		if err := conn.runQuery(probe); err != nil {
-			return err
-		}
-	}
-	return nil
+	return err
 }
 
 // OpenTable creates a table unless it exists, and returns the function that opens connections to it. They
 // all share one client, as the threads of an application do. OpenTable fails if a node has been lost.
 func (c *CassandraCluster) OpenTable(ctx context.Context, name string) (bench.Dial, error) {
-	if err := c.session.checkConnections(); err != nil {
+	if err := c.checkProcesses(); err != nil {
 		return nil, err
 	}
 	if c.tables[name] == nil {
-		// A node rejects the statements until the new schema has reached it.
-		_, err := c.nodes.awaitReady(ctx, func(context.Context) (err error) {
-			c.tables[name], err = c.session.createTable(strings.ReplaceAll(name, "-", "_"))
+		// On a busy machine, a schema change can time out.
+		_, err := c.awaitReady(ctx, func(ctx context.Context) error {
+			table, err := createTable(ctx, c.session, strings.ReplaceAll(name, "-", "_"))
+			if err == nil {
+				c.tables[name] = table.dial
+			}
 			return err
 		})
 		if err != nil {
 			return nil, err
 		}
 	}
-	table := c.tables[name]
-	return func(context.Context, int) (bench.Conn, error) { return table, nil }, nil
-}
-
-// PIDs returns the process IDs of the nodes.
-func (c *CassandraCluster) PIDs() []int { return c.nodes.PIDs() }
-
-// Kill closes the client and ends all nodes with SIGKILL, even if they are suspended.
-func (c *CassandraCluster) Kill() {
-	for _, conn := range c.session {
-		conn.close()
-	}
-	c.nodes.kill()
+	return c.tables[name], nil
 }
 
 func (c *CassandraCluster) signalNodes(signal syscall.Signal) (err error) {
-	for _, p := range c.nodes.processes {
+	for _, p := range c.processes {
 		err = errors.Join(err, p.cmd.Process.Signal(signal))
 	}
 	return err

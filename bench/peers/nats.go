@@ -1,9 +1,7 @@
 package peers
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -12,17 +10,16 @@ import (
 	"strings"
 	"time"
 
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+
 	"github.com/starling-kv/starling/bench"
 )
 
-const (
-	natsBucket = "bench"
-	natsStream = "KV_" + natsBucket
-	natsKey    = "$KV." + natsBucket + "."
-)
+const natsBucket = "bench"
 
-// NATS returns three NATS servers with a JetStream key-value bucket of three replicas. Like the official
-// clients, it uses direct reads, which any replica may serve. If the argument always is true, every write is
+// NATS returns three NATS servers with a JetStream key-value bucket of three replicas. Its client uses
+// direct reads, which any replica may serve. If the argument always is true, every write is
 // synced, which needs version 2.10 or newer.
 func NATS(ctx context.Context, at Location, always bool) bench.System {
 	program, version, missing := findProgram(ctx, "nats-server", "--version", "nats-server", "nats-server")
@@ -38,44 +35,13 @@ func NATS(ctx context.Context, at Location, always bool) bench.System {
 		Variants: []bench.Variant{{Name: name, Sync: always}},
 		Start: func(ctx context.Context, store string) (bench.Instance, error) {
 			at := at.forStore(store)
-			c, err := startCluster(nodes, func(i int) (*process, error) { return startNATS(ctx, program, at, i, always) })
+			c, err := startCluster(ctx, at, nodes, func(i int) (*process, error) { return startNATS(ctx, program, at, i, always) })
 			if err != nil {
 				return nil, err
 			}
-			if _, err := c.awaitReady(ctx, func(ctx context.Context) error { return natsReady(ctx, at.address(0)) }); err != nil {
-				return nil, err
-			}
-			return connectNATS(ctx, c, at)
+			return c.awaitReady(ctx, c.connectNATS)
 		},
 	}
-}
-
-// natsCluster is a running cluster with one client for each server. It implements [bench.Instance].
-type natsCluster struct {
-	*cluster
-
-	clients []*natsClient
-}
-
-// connectNATS connects to each server of c. If that fails, it stops them.
-func connectNATS(ctx context.Context, c *cluster, at Location) (*natsCluster, error) {
-	n := &natsCluster{cluster: c}
-	for i := range nodes {
-		client, err := dialNATS(ctx, at.address(i))
-		if err != nil {
-			return nil, errors.Join(err, n.Stop())
-		}
-		n.clients = append(n.clients, client)
-	}
-	c.dial = func(_ context.Context, i int) (bench.Conn, error) { return natsConn{n.clients[i%nodes]}, nil }
-	return n, nil
-}
-
-func (n *natsCluster) Stop() error {
-	for _, client := range n.clients {
-		client.close()
-	}
-	return n.cluster.Stop()
 }
 
 // natsBefore reports whether a version string such as "nats-server: v2.9.10" is older than the given major
@@ -112,72 +78,57 @@ cluster { name: bench, listen: %q, routes: [%s] }
 	return startProcess(ctx, at.Dir, name, program, "--config", path)
 }
 
-// natsReady creates the bucket if necessary, and returns nil if it has a leader and all replicas are current.
-func natsReady(ctx context.Context, addr string) error {
-	c, err := dialNATS(ctx, addr)
+// connectNATS gives the cluster a client, or returns an error if the bucket is not ready yet. The client is given all servers, and
+// connects to a random one.
+func (c *cluster) connectNATS(ctx context.Context) error {
+	conn, err := nats.Connect(strings.Join(c.endpoints, ","))
 	if err != nil {
 		return err
 	}
-	defer c.close()
-	const timeout = 3 * time.Second
-	create := `{"name":"` + natsStream + `","subjects":["` + natsKey + `>"],"num_replicas":3,"storage":"file",` +
-		`"max_msgs_per_subject":1,"discard":"new","allow_direct":true,"allow_rollup_hdrs":true,"deny_delete":true}`
-	if _, err := c.sendRequest("$JS.API.STREAM.CREATE."+natsStream, []byte(create), timeout); err != nil {
-		return err
-	}
-	reply, err := c.sendRequest("$JS.API.STREAM.INFO."+natsStream, nil, timeout)
+	bucket, err := openNATSBucket(ctx, conn)
 	if err != nil {
+		conn.Close()
 		return err
 	}
-	var info struct {
-		Cluster struct {
-			Leader   string `json:"leader"`
-			Replicas []struct {
-				Current bool `json:"current"`
-			} `json:"replicas"`
-		} `json:"cluster"`
-	}
-	if err := json.Unmarshal(reply.body, &info); err != nil {
-		return err
-	}
-	for _, r := range info.Cluster.Replicas {
-		if !r.Current {
-			return errors.New("a replica is behind")
-		}
-	}
-	if info.Cluster.Leader == "" || len(info.Cluster.Replicas) != nodes-1 {
-		return errors.New("the bucket has no leader yet")
-	}
+	c.closers = append(c.closers, conn.Close)
+	c.dial = driverConn{
+		get: func(ctx context.Context, key []byte) (bool, error) {
+			_, err := bucket.Get(ctx, string(key))
+			if errors.Is(err, jetstream.ErrKeyNotFound) {
+				return false, nil
+			}
+			return err == nil, err
+		},
+		put: func(ctx context.Context, key, value []byte) error {
+			_, err := bucket.Put(ctx, string(key), value)
+			return err
+		},
+	}.dial
 	return nil
 }
 
-// natsConn uses the bucket through a client that other connections share. It implements [bench.Conn].
-type natsConn struct{ client *natsClient }
-
-func (natsConn) Close() error { return nil }
-
-func (c natsConn) Get(key []byte) (bench.Reply, error) {
-	reply, err := c.client.sendRequest("$JS.API.DIRECT.GET."+natsStream+"."+natsKey+string(key), nil, callTimeout)
-	switch {
-	case err != nil:
-		return bench.Reply{}, err
-	case reply.status == "404":
-		return bench.Reply{}, nil
-	case reply.status != "":
-		return bench.Reply{}, &bench.StatusError{Status: reply.status}
+// openNATSBucket creates the bucket if necessary. It returns an error unless the bucket has a leader and all replicas are current.
+func openNATSBucket(ctx context.Context, conn *nats.Conn) (jetstream.KeyValue, error) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second) // a cluster without a leader does not respond
+	defer cancel()
+	streams, err := jetstream.New(conn)
+	if err != nil {
+		return nil, err
 	}
-	return bench.Reply{Found: true}, nil
-}
-
-func (c natsConn) Put(key, value, _ []byte) (bench.Reply, error) {
-	reply, err := c.client.sendRequest(natsKey+string(key), value, callTimeout)
-	switch {
-	case err != nil:
-		return bench.Reply{}, err
-	case reply.status != "":
-		return bench.Reply{}, &bench.StatusError{Status: reply.status}
-	case bytes.Contains(reply.body, []byte(`"error"`)):
-		return bench.Reply{}, &bench.StatusError{Status: string(reply.body)}
+	bucket, err := streams.CreateKeyValue(ctx, jetstream.KeyValueConfig{Bucket: natsBucket, Replicas: nodes})
+	if err != nil {
+		return nil, err
 	}
-	return bench.Reply{Found: true}, nil
+	stream, err := streams.Stream(ctx, "KV_"+natsBucket)
+	if err != nil {
+		return nil, err
+	}
+	group := stream.CachedInfo().Cluster
+	if group == nil || group.Leader == "" || len(group.Replicas) != nodes-1 {
+		return nil, errors.New("the bucket has no leader yet")
+	}
+	if slices.ContainsFunc(group.Replicas, func(r *jetstream.PeerInfo) bool { return !r.Current }) {
+		return nil, errors.New("a replica is behind")
+	}
+	return bucket, nil
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -60,6 +61,24 @@ func TestStores(t *testing.T) {
 			}
 			checkPreload(t, s)
 		})
+	}
+}
+
+func TestRedisWriteNeedsAReplica(t *testing.T) {
+	s := Redis(t.Context(), Location{Dir: t.TempDir(), Port: freePorts(t)}, "everysec")
+	if s.Missing != "" {
+		t.Skip(s.Missing)
+	}
+	instance, _ := startSystem(t, s, "store")
+	running, _ := instance.(*cluster)
+	defer running.Kill() // a server that is still writing its first append-only file ignores SIGTERM
+	(&cluster{processes: running.processes[1:]}).Kill()
+	conn, err := running.dial(t.Context(), 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := conn.Put([]byte("k"), []byte("v"), nil); err == nil || !strings.Contains(err.Error(), "no replica") {
+		t.Errorf("a write without replicas: %v", err)
 	}
 }
 

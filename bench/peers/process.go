@@ -17,7 +17,8 @@ import (
 )
 
 const (
-	nodes = 3
+	nodes    = 3
+	loopback = "127.0.0.1"
 
 	// startTimeout is long because etcd rebuilds its index at every start. Three nodes with three million
 	// revisions each take 37 s on two cores, and longer after each round of writes.
@@ -40,7 +41,16 @@ func (p Location) forStore(name string) Location {
 	return p
 }
 
-func (p Location) address(i int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(p.Port+i)) }
+func (p Location) address(i int) string { return net.JoinHostPort(loopback, strconv.Itoa(p.Port+i)) }
+
+// listAddresses returns the client addresses of the first n nodes.
+func (p Location) listAddresses(n int) []string {
+	all := make([]string, n)
+	for i := range all {
+		all[i] = p.address(i)
+	}
+	return all
+}
 
 // checkPorts returns an error if one of the location's first n ports is in use.
 func (p Location) checkPorts(ctx context.Context, n int) error {
@@ -113,8 +123,10 @@ func (p *process) readLogTail() string {
 // cluster implements [bench.Instance].
 type cluster struct {
 	processes []*process
+	endpoints []string // addresses for clients
 	dial      bench.Dial
 	fill      bench.Dial // opens the connections that fill the store; if nil, dial is used
+	closers   []func()   // each closes one client
 }
 
 func (c *cluster) Dial(_ bench.Variant, preload bool) bench.Dial {
@@ -124,6 +136,8 @@ func (c *cluster) Dial(_ bench.Variant, preload bool) bench.Dial {
 	return c.dial
 }
 
+func (c *cluster) Endpoints() []string { return c.endpoints }
+
 func (c *cluster) PIDs() []int {
 	pids := make([]int, len(c.processes))
 	for i, p := range c.processes {
@@ -132,7 +146,15 @@ func (c *cluster) PIDs() []int {
 	return pids
 }
 
+func (c *cluster) closeClients() {
+	for _, closeClient := range c.closers {
+		closeClient()
+	}
+	c.closers = nil
+}
+
 func (c *cluster) Stop() error {
+	c.closeClients()
 	errs := make([]error, len(c.processes))
 	for i, p := range c.processes {
 		errs[i] = p.stop()
@@ -140,8 +162,9 @@ func (c *cluster) Stop() error {
 	return errors.Join(errs...)
 }
 
-// kill ends all processes with SIGKILL and waits for them.
-func (c *cluster) kill() {
+// Kill closes the clients, ends all processes with SIGKILL, even if they are suspended, and waits for them.
+func (c *cluster) Kill() {
+	c.closeClients()
 	for _, p := range c.processes {
 		_ = p.cmd.Process.Kill() // the process may have exited already
 		<-p.done
@@ -163,19 +186,30 @@ func (c *cluster) awaitReady(ctx context.Context, ready func(context.Context) er
 			return nil, errors.Join(fmt.Errorf("not ready after %v: %w", startTimeout, err), c.Stop())
 		case <-time.After(pollInterval):
 		}
-		for _, p := range c.processes {
-			select {
-			case <-p.done:
-				return nil, errors.Join(fmt.Errorf("%s exited, and its log ends with: %s", p.cmd.Path, p.readLogTail()), c.Stop())
-			default:
-			}
+		if err := c.checkProcesses(); err != nil {
+			return nil, errors.Join(err, c.Stop())
 		}
 	}
 }
 
-// startCluster starts n processes. If one fails to start, it stops the others.
-func startCluster(n int, one func(i int) (*process, error)) (*cluster, error) {
-	c := &cluster{}
+// checkProcesses returns an error if a process has exited.
+func (c *cluster) checkProcesses() error {
+	for _, p := range c.processes {
+		select {
+		case <-p.done:
+			return fmt.Errorf("%s exited, and its log ends with: %s", p.cmd.Path, p.readLogTail())
+		default:
+		}
+	}
+	return nil
+}
+
+// startCluster starts n processes, which may use the location's first 2n ports. If one fails to start, it stops the others.
+func startCluster(ctx context.Context, at Location, n int, one func(i int) (*process, error)) (*cluster, error) {
+	if err := at.checkPorts(ctx, 2*n); err != nil { // otherwise, another server on these ports would get the load
+		return nil, err
+	}
+	c := &cluster{endpoints: at.listAddresses(n)}
 	for i := range n {
 		p, err := one(i)
 		if err != nil {

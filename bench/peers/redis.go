@@ -1,13 +1,19 @@
 package peers
 
 import (
-	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"strconv"
+	"strings"
+
+	"github.com/redis/go-redis/v9"
 
 	"github.com/starling-kv/starling/bench"
 )
+
+// redisPoolSize gives each caller a connection. By default, go-redis opens at most ten per core, and further callers wait.
+const redisPoolSize = 4096
 
 // Redis returns a Redis primary with two replicas. A write is SET followed by WAIT 1, so it is acknowledged
 // once one replica has it in memory. Reads go to the primary. fsync is the appendfsync setting: "everysec" or
@@ -25,12 +31,14 @@ func Redis(ctx context.Context, at Location, fsync string) bench.System {
 		Variants: []bench.Variant{{Name: name, Sync: fsync == "always"}},
 		Start: func(ctx context.Context, store string) (bench.Instance, error) {
 			at := at.forStore(store)
-			c, err := startCluster(nodes, func(i int) (*process, error) { return startRedis(ctx, program, at, i, fsync) })
+			c, err := startCluster(ctx, at, nodes, func(i int) (*process, error) { return startRedis(ctx, program, at, i, fsync) })
 			if err != nil {
 				return nil, err
 			}
-			c.dial = func(ctx context.Context, _ int) (bench.Conn, error) { return dialRedis(ctx, at.address(0)) }
-			return c.awaitReady(ctx, func(ctx context.Context) error { return redisReady(ctx, at.address(0)) })
+			client := redis.NewClient(&redis.Options{Addr: at.address(0), PoolSize: redisPoolSize, ReadTimeout: callTimeout})
+			c.closers = append(c.closers, func() { _ = client.Close() }) // it fails only if the client is already closed
+			c.endpoints, c.dial = c.endpoints[:1], newRedisConn(client).dial
+			return c.awaitReady(ctx, func(ctx context.Context) error { return checkRedisReplicas(ctx, client) })
 		},
 	}
 }
@@ -38,59 +46,55 @@ func Redis(ctx context.Context, at Location, fsync string) bench.System {
 func startRedis(ctx context.Context, program string, at Location, i int, fsync string) (*process, error) {
 	name := fmt.Sprintf("r%d", i+1)
 	args := []string{
-		"--bind", "127.0.0.1", "--port", strconv.Itoa(at.Port + i), "--save", "", "--appendonly", "yes",
+		"--bind", loopback, "--port", strconv.Itoa(at.Port + i), "--save", "", "--appendonly", "yes",
 		"--appendfsync", fsync, "--appenddirname", name, "--dbfilename", name + ".rdb", "--repl-diskless-sync-delay", "0",
 	}
 	if i > 0 {
-		args = append(args, "--replicaof", "127.0.0.1", strconv.Itoa(at.Port))
+		args = append(args, "--replicaof", loopback, strconv.Itoa(at.Port))
 	}
 	return startProcess(ctx, at.Dir, name, program, args...)
 }
 
-// redisReady returns nil if both replicas are online.
-func redisReady(ctx context.Context, addr string) error {
-	client := bench.Redis{
-		Endpoints: []string{addr}, Timeout: callTimeout,
-		Read: func(p *bench.Pipeline, section []byte) { p.Add("INFO", section) },
-	}
-	conn, err := client.Dial(ctx, 0)
+// checkRedisReplicas returns nil if both replicas are online.
+func checkRedisReplicas(ctx context.Context, client *redis.Client) error {
+	// The client would log each refused connection while the server starts.
+	conn, err := loopbackDialer{}.DialContext(ctx, "tcp", client.Options().Addr)
 	if err != nil {
 		return err
 	}
-	defer conn.Close() //nolint:errcheck // used only for this check
-	info, err := conn.Get([]byte("replication"))
+	_ = conn.Close() // nothing was sent
+	info, err := client.Info(ctx, "replication").Result()
 	if err != nil {
 		return err
 	}
-	if n := bytes.Count(info.Value, []byte("state=online")); n < nodes-1 {
+	if n := strings.Count(info, "state=online"); n < nodes-1 {
 		return fmt.Errorf("only %d replicas are online", n)
 	}
 	return nil
 }
 
-func dialRedis(ctx context.Context, addr string) (bench.Conn, error) {
-	client := bench.Redis{
-		Endpoints: []string{addr}, Timeout: callTimeout,
-		Read: func(p *bench.Pipeline, key []byte) { p.Add("GET", key) },
-		Write: func(p *bench.Pipeline, key, value []byte) {
-			p.Add("SET", key, value)
-			p.Add("WAIT", []byte("1"), []byte("5000"))
+// newRedisConn returns a connection on which a write fails unless a replica has received it.
+func newRedisConn(client *redis.Client) driverConn {
+	return driverConn{
+		get: func(ctx context.Context, key []byte) (bool, error) {
+			err := client.Get(ctx, string(key)).Err()
+			if errors.Is(err, redis.Nil) {
+				return false, nil
+			}
+			return err == nil, err
+		},
+		put: func(ctx context.Context, key, value []byte) error {
+			const waitMillis = 5000
+			pipeline := client.Pipeline()
+			pipeline.Set(ctx, string(key), value, 0)
+			replicas := pipeline.Do(ctx, "WAIT", 1, waitMillis)
+			if _, err := pipeline.Exec(ctx); err != nil {
+				return err
+			}
+			if replicas.Val() == int64(0) {
+				return errors.New("no replica has received the write")
+			}
+			return nil
 		},
 	}
-	conn, err := client.Dial(ctx, 0)
-	if err != nil {
-		return nil, err
-	}
-	return redisConn{conn}, nil
-}
-
-// redisConn is a connection on which a write fails if WAIT reports that no replica has received it.
-type redisConn struct{ bench.Conn }
-
-func (c redisConn) Put(key, value, token []byte) (bench.Reply, error) {
-	reply, err := c.Conn.Put(key, value, token)
-	if err == nil && string(reply.Value) == "0" {
-		return bench.Reply{}, &bench.StatusError{Status: "no replica has it"}
-	}
-	return reply, err
 }

@@ -99,6 +99,63 @@ func TestBenchCompare(t *testing.T) {
 	}
 }
 
+// With authentication on, the client needs a valid token after each start of the cluster.
+func TestBenchCompareWithTLS(t *testing.T) {
+	t.Setenv(roleVar, "real")
+	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
+	r := starling(t, "", "bench", "compare", "--rounds=1", "--seconds=0.2", "--settle=0s", "--warm-up=0s", "--keys=50", "--overwrites=1",
+		"--only=starling", "--rows=mix-4", "--tls", "--nodes=4", "--put=context", "-o", "json",
+		"--dir="+t.TempDir(), "--port-base="+strconv.Itoa(clustertest.FreePortBase(t, 4)))
+	var got bench.Report
+	if err := json.Unmarshal([]byte(r.out), &got); err != nil || r.code != 0 || len(got.Rows[0].Cells) != 2 {
+		t.Fatalf("%v: %+v", err, r)
+	}
+	for _, c := range got.Rows[0].Cells {
+		if c.Throughput == 0 || c.Failed+c.Missing != 0 {
+			t.Errorf("%+v", c)
+		}
+	}
+}
+
+// A load program gets HTTPS endpoints that require its token, and a failure in the program fails the command.
+func TestBenchClients(t *testing.T) {
+	if _, err := exec.LookPath("curl"); err != nil || runtime.GOOS != "linux" {
+		t.Skip("it needs curl and /proc")
+	}
+	t.Setenv(roleVar, "real")
+	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
+	programs := t.TempDir()
+	for name, script := range map[string]string{
+		"python": `get() { curl -s --noproxy '*' -o /dev/null -w '%{http_code}' --cacert "$STARLING_CA" "$@"; }
+			url="https://${2#https://}/v1/kv/bench/k"
+			statuses="$# $(get "$url") $(get -H "Authorization: Bearer $STARLING_TOKEN" "$url")"
+			[ "$statuses" = "5 401 404" ] || { echo "$statuses" >&2; exit 1; }
+			while read -r job; do echo '{"done": 10, "rate": 5, "cpu": 2, "error": ""}'; done`,
+		"asyncio": `while read -r job; do echo '{"done": 1, "error": "a wrong value"}'; done`,
+	} {
+		if err := os.WriteFile(filepath.Join(programs, name), []byte("#!/bin/sh\n"+script), 0o700); err != nil {
+			t.Fatal(err)
+		}
+	}
+	measure := func(args ...string) result {
+		return starling(t, "", append([]string{
+			"bench", "clients", programs, "--stores=starling", "-o", "json",
+			"--dir=" + t.TempDir(), "--port-base=" + strconv.Itoa(clustertest.FreePortBase(t, 4)),
+		}, args...)...)
+	}
+	var got lab.ClientsReport
+	r := measure("--clients=python", "--tls", "--nodes=4")
+	if err := json.Unmarshal([]byte(r.out), &got); err != nil || r.code != 0 || len(got.Rows) != 3 {
+		t.Fatalf("%v: %+v", err, r)
+	}
+	if row := got.Rows[2]; row.Operation != "overwrite" || row.Callers != 1 || row.Rate != 5 || row.ClientCPU != 200_000 {
+		t.Errorf("%+v", row)
+	}
+	if r := measure("--clients=asyncio"); r.code != base.ExitFailure || !strings.Contains(r.err, "a wrong value") {
+		t.Errorf("a failed call: %+v", r)
+	}
+}
+
 // benchTrial runs a very short benchmark that starts its own cluster, and decodes its JSON output into
 // report.
 func benchTrial(t *testing.T, report any, args ...string) {
@@ -172,7 +229,8 @@ func TestBenchGrayCompareWithAllNodes(t *testing.T) {
 		t.Fatalf("%+v", got)
 	}
 	for _, run := range got.Runs {
-		if run.Reads.Requests == 0 || (run.Role != "leader" && run.Reads.Failed+run.Writes.Failed > 0) {
+		// etcd's client repeats reads, but not writes.
+		if run.Reads.Requests == 0 || run.Reads.Failed > 0 || (run.Store == "starling-all" && run.Writes.Failed > 0) {
 			t.Errorf("%+v", run)
 		}
 	}

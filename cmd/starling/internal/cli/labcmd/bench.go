@@ -33,6 +33,7 @@ import (
 type BenchCmd struct {
 	Run     benchRunCmd                       `cmd:"" default:"withargs" help:"Run a load against a cluster (the default)."`
 	Compare labCmd[lab.Compare, *lab.Compare] `cmd:"" help:"Compare Starling with baselines and other stores."`
+	Clients labCmd[lab.Clients, *lab.Clients] `cmd:"" help:"Compare the Python and TypeScript clients with those of NATS and Redis."`
 
 	Gray     benchGrayCmd                        `cmd:"" help:"Measure the effect of a slow or half-failed node."`
 	Return   labCmd[lab.Return, *lab.Return]     `cmd:"" help:"Measure how a node catches up on missed writes, and the effect on clients."`
