@@ -37,13 +37,16 @@ def start_clusters(binaries, port_base, settings):
 
 def run_load(clusters, *jobs):
     """Runs the jobs concurrently on all the clusters. Returns the result of the first job for each cluster."""
-    for c in clusters:
-        print(json.dumps([c.address_job(**job) for job in jobs]), file=c.load.stdin, flush=True)
-    results = [json.loads(c.load.stdout.readline() or die("the load generator has exited")) for c in clusters]
+    generators = [c.send_jobs(jobs) for c in clusters]
+    results = [json.loads(g.stdout.readline() or die("the load generator has exited")) for g in generators]
     for c, result in zip(clusters, results):
         if result["error"]:
             raise LoadError(f"{c.binary}: {result['error']}")
     return results
+
+
+def start_generator(*command):
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True)
 
 
 class Cluster:
@@ -53,7 +56,7 @@ class Cluster:
         settings = [w for s in settings for w in ("--set", s)]
         self.command = [binary, "dev", "--nodes", "3", "--port-base", str(base), "--dir", folder, *settings]
         self.start_nodes()
-        self.load = subprocess.Popen([generator], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True)
+        self.load, self.programs, self.programs_dir = start_generator(generator), {}, folder + "-clients"
 
     def start_nodes(self):
         self.dev = subprocess.Popen(self.command, stdout=open(self.log, "w"), stderr=subprocess.STDOUT, start_new_session=True)
@@ -67,6 +70,24 @@ class Cluster:
         self.pids = [int(x) for x in re.findall(r"pid +(\d+)", said)]
         self.http = re.findall(r"pid.*?(http://\S+)", said)
         self.redis = re.findall(r"redis (\S+)", said)
+
+    def install_programs(self, source):
+        """Installs the load programs of ../clients, with the clients of the given source tree."""
+        if subprocess.run([os.path.dirname(os.path.abspath(__file__)) + "/../clients/install.sh", source, self.programs_dir]).returncode:
+            die(f"the clients of {source} failed to install: select other rows, for example with --rows '^(?!client)'")
+
+    def send_jobs(self, jobs):
+        """Starts the jobs, and returns the process that will print the result. A job that names a load program must be the only one."""
+        if name := jobs[0].get("program"):
+            if name not in self.programs:
+                self.programs[name] = start_generator(f"{self.programs_dir}/{name}", "starling", *self.http)
+            job = JOB | jobs[0]
+            generator = self.programs[name]
+            line = {field: job[field] for field in ("keys", "seconds", "requests", "reads") if field in job} | {"callers": job["connections"]}
+        else:
+            generator, line = self.load, [self.address_job(**job) for job in jobs]
+        print(json.dumps(line), file=generator.stdin, flush=True)
+        return generator
 
     def address_job(self, nodes=(0, 1, 2), **job):
         """Completes a job with the defaults and with the addresses of the given nodes."""
@@ -96,8 +117,9 @@ class Cluster:
             time.sleep(0 if yes else 0.4)  # let the cluster catch up after it resumes
 
     def stop(self):
-        self.load.kill()
-        self.load.wait()
+        for generator in self.load, *self.programs.values():
+            generator.kill()
+            generator.wait()
         self.stop_nodes()
 
     def stop_nodes(self):

@@ -12,7 +12,7 @@ git archive "$commit" | tar -C "$d/source" -x
 (cd "$d/source" && go build -o "$d/old" ./cmd/starling)
 go build -o "$d/new" ./cmd/starling
 status=0
-bench/guard/ab.py "$d/old" "$d/new" "$@" || status=$?
+bench/guard/ab.py "$d/old" "$d/new" --sources "$d/source" . "$@" || status=$?
 if [[ -v LARGE ]]; then
 	read -ra options <<<"$LARGE"
 	go build -o "$d/large" ./bench/guard/large
