@@ -137,7 +137,7 @@ func splitBatchError(failed *Error, writes []BatchRequest) []BatchResult {
 // refusesAnyWrite reports whether the response to a batch refuses a write because of its ID or its condition.
 func refusesAnyWrite(res response) bool {
 	var body batchResponseJSON
-	return json.Unmarshal(res.body, &body) == nil && slices.ContainsFunc(body.Answers, func(a batchResultJSON) bool {
+	return res.decodeJSON(&body) == nil && slices.ContainsFunc(body.Answers, func(a batchResultJSON) bool {
 		return a.Error != nil && (a.Error.Code == kv.CodeWriteIDExpired || a.Error.Code == kv.CodePrecondition)
 	})
 }
@@ -148,8 +148,8 @@ func (c *Client) sendBatch(ctx context.Context, req request, requests []BatchReq
 	if err != nil {
 		return nil, err
 	}
-	var body batchResponseJSON
-	if json.Unmarshal(res.body, &body) != nil || len(body.Answers) != len(requests) {
+	body := batchResponseJSON{Answers: make([]batchResultJSON, 0, len(requests))}
+	if res.decodeJSON(&body) != nil || len(body.Answers) != len(requests) {
 		failed := &Error{Op: req.op, Attempts: 1, WriteID: res.writeID, Err: fmt.Errorf("unexpected response: %s", res.errorText())}
 		if req.isWrite() {
 			failed.Outcome = kv.Unknown
@@ -162,7 +162,9 @@ func (c *Client) sendBatch(ctx context.Context, req request, requests []BatchReq
 	}
 	for i := range results {
 		results[i] = body.Answers[i].toResult(&requests[i], res.inDoubt)
-		c.noteRefusedID(&req, res.writeID, results[i].Err)
+		if results[i].Err != nil {
+			c.noteRefusedID(&req, res.writeID, results[i].Err)
+		}
 	}
 	return results, nil
 }
@@ -201,15 +203,21 @@ func (c *Client) newBatchRequest(requests []BatchRequest, b Batch) (req request,
 }
 
 func encodeBatch(requests []BatchRequest, isAtomic bool) ([]byte, error) {
-	encoded := make([]map[string]any, len(requests))
+	body := struct {
+		Atomic   bool               `json:"atomic"`
+		Requests []batchRequestJSON `json:"requests"`
+	}{isAtomic, make([]batchRequestJSON, len(requests))}
 	for i := range requests {
-		encoded[i] = requests[i].toJSON()
+		body.Requests[i] = requests[i].toJSON()
 	}
-	return json.Marshal(map[string]any{"atomic": isAtomic, "requests": encoded})
+	return json.Marshal(&body)
 }
 
 // addWriteIDs returns a copy of the requests in which every write has an ID.
 func addWriteIDs(requests []BatchRequest, batchID kv.WriteID) []BatchRequest {
+	if batchID.IsZero() { // the batch only reads
+		return requests
+	}
 	requests = slices.Clone(requests)
 	for i := range requests {
 		if r := &requests[i]; r.Op != BatchGet {
@@ -225,23 +233,50 @@ func deriveWriteID(id kv.WriteID, i int) kv.WriteID {
 	return id
 }
 
-func (r *BatchRequest) toJSON() map[string]any {
-	out := map[string]any{string(r.Op): r.Key.Bucket + "/" + Escape(r.Key.Name)}
-	set := func(name string, value any, given bool) {
-		if given {
-			out[name] = value
-		}
+// batchRequestJSON is one request of a batch. The first four fields hold its key, and only the one for its operation is set.
+type batchRequestJSON struct {
+	Get    string `json:"get,omitzero"`
+	Put    string `json:"put,omitzero"`
+	Delete string `json:"delete,omitzero"`
+	Check  string `json:"check,omitzero"`
+
+	Value       *jsontext.Text    `json:"value,omitzero"`
+	ContentType string            `json:"content_type,omitzero"`
+	Encoding    string            `json:"content_encoding,omitzero"`
+	Meta        map[string]string `json:"meta,omitempty"`
+	TTL         string            `json:"ttl,omitzero"`
+	Context     string            `json:"context,omitzero"`
+	Overwrite   bool              `json:"overwrite,omitzero"`
+	IfMatch     string            `json:"if_match,omitzero"`
+	IfNoneMatch string            `json:"if_none_match,omitzero"`
+	WriteID     string            `json:"write_id,omitzero"`
+}
+
+// toJSON converts r. With an unknown operation the result names no key, and the node refuses it.
+func (r *BatchRequest) toJSON() batchRequestJSON {
+	out := batchRequestJSON{
+		ContentType: r.Value.ContentType, Encoding: r.ContentEncoding, Meta: r.Value.Meta,
+		Context: r.Context, Overwrite: r.Overwrite, IfMatch: r.IfMatch, IfNoneMatch: r.IfNoneMatch,
 	}
-	set("value", jsontext.Text(r.Value.Data), r.Op == BatchPut || len(r.Value.Data) > 0)
-	set("content_type", r.Value.ContentType, r.Value.ContentType != "")
-	set("content_encoding", r.ContentEncoding, r.ContentEncoding != "")
-	set("meta", r.Value.Meta, len(r.Value.Meta) > 0)
-	set("ttl", r.TTL.String(), r.TTL != 0)
-	set("context", r.Context, r.Context != "")
-	set("overwrite", true, r.Overwrite)
-	set("if_match", r.IfMatch, r.IfMatch != "")
-	set("if_none_match", r.IfNoneMatch, r.IfNoneMatch != "")
-	set("write_id", r.WriteID.String(), !r.WriteID.IsZero())
+	switch key := r.Key.Bucket + "/" + Escape(r.Key.Name); r.Op {
+	case BatchGet:
+		out.Get = key
+	case BatchPut:
+		out.Put = key
+	case BatchDelete:
+		out.Delete = key
+	case BatchCheck:
+		out.Check = key
+	}
+	if r.Op == BatchPut || len(r.Value.Data) > 0 {
+		out.Value = new(jsontext.Text(r.Value.Data))
+	}
+	if r.TTL != 0 {
+		out.TTL = r.TTL.String()
+	}
+	if !r.WriteID.IsZero() {
+		out.WriteID = r.WriteID.String()
+	}
 	return out
 }
 

@@ -141,7 +141,7 @@ func (c *Client) doBucketRequest(ctx context.Context, req request, into any) err
 	if err != nil {
 		return err
 	}
-	if err := json.Unmarshal(res.body, into); err != nil {
+	if err := res.decodeJSON(into); err != nil {
 		return &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("the response is not valid JSON: %w", err)}
 	}
 	return nil

@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"net/http"
 	"strconv"
@@ -63,7 +62,7 @@ func listEffects(req *request, r result) effects {
 		return effects{effectApplied}
 	}
 	var body batchResponseJSON
-	if json.Unmarshal(r.res.body, &body) != nil {
+	if r.res.decodeJSON(&body) != nil {
 		return effects{effectUnknown}
 	}
 	list := make(effects, len(body.Answers))

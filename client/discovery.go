@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"encoding/json"
 	"net/http"
 	"net/url"
 	"slices"
@@ -244,7 +243,7 @@ type node struct{ cluster, name, host string }
 // server is not a Starling node.
 func parseRoster(a response) roster {
 	var r roster
-	if !a.isJSON() || json.Unmarshal(a.body, &r) != nil {
+	if !a.isJSON() || a.decodeJSON(&r) != nil {
 		return roster{}
 	}
 	return r

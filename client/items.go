@@ -50,7 +50,7 @@ func (c *Client) doTypedRequest(ctx context.Context, kind string, req request, i
 	if err != nil || into == nil {
 		return err
 	}
-	if err := json.Unmarshal(res.body, into); err != nil {
+	if err := res.decodeJSON(into); err != nil {
 		failed := &Error{Op: req.op, Key: req.key, Attempts: 1, WriteID: res.writeID, Err: fmt.Errorf("unexpected response: %w", err)}
 		if req.isWrite() {
 			failed.Outcome = kv.Unknown

@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"iter"
 	"net/http"
@@ -127,7 +126,7 @@ func (c *Client) fetchKeyPage(ctx context.Context, bucket string, l List, includ
 	if err != nil {
 		return keyPage{}, err
 	}
-	if err = json.Unmarshal(res.body, &p); err == nil && p.Next != "" && !l.isAfterCursor(string(p.Next)) {
+	if err = res.decodeJSON(&p); err == nil && p.Next != "" && !l.isAfterCursor(string(p.Next)) {
 		err = fmt.Errorf("the next page does not start after %q", l.After)
 	}
 	if err != nil {

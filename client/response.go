@@ -2,6 +2,7 @@ package client
 
 import (
 	"encoding/json"
+	jsonv2 "encoding/json/v2"
 	"fmt"
 	"mime"
 	"net/http"
@@ -39,13 +40,19 @@ type response struct {
 	refusal *kv.Error  // set if the client itself has refused to send the request
 }
 
+// singlePass selects the rules of [json.Unmarshal], without its separate pass over the input to check the syntax.
+var singlePass = jsonv2.JoinOptions(json.DefaultOptionsV1(), json.ReportErrorsWithLegacySemantics(false))
+
+// decodeJSON decodes the body. After an error, into may hold a part of it.
+func (a response) decodeJSON(into any) error { return jsonv2.Unmarshal(a.body, into, singlePass) }
+
 // toError returns the error that the response reports, or nil if it reports success.
 func (a response) toError() *kv.Error {
 	if a.status >= http.StatusOK && a.status <= http.StatusMultipleChoices {
 		return nil
 	}
 	e := &kv.Error{}
-	if !a.isJSON() || json.Unmarshal(a.body, e) != nil || e.Code == "" {
+	if !a.isJSON() || a.decodeJSON(e) != nil || e.Code == "" {
 		e = &kv.Error{Code: codeOf(a.status), Message: a.errorText()}
 	}
 	e.Context = a.header.get(headerContext)
@@ -112,7 +119,7 @@ func (a response) parseObject() (Object, error) {
 	var list struct {
 		Siblings []siblingJSON `json:"siblings"`
 	}
-	if err := json.Unmarshal(a.body, &list); err != nil {
+	if err := a.decodeJSON(&list); err != nil {
 		return Object{}, fmt.Errorf("read the list of siblings: %w", err)
 	}
 	for _, s := range list.Siblings {

@@ -55,7 +55,7 @@ func (c *Client) DeriveToken(ctx context.Context, g Grant) (token DerivedToken, 
 	if err != nil {
 		return token, err
 	}
-	if err := json.Unmarshal(res.body, &token); err != nil {
+	if err := res.decodeJSON(&token); err != nil {
 		return token, &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("read the token: %w", err)}
 	}
 	return token, nil

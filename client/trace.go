@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -62,7 +61,7 @@ func (c *Client) FetchTrace(ctx context.Context, a TracedAttempt, wait time.Dura
 	})
 	t := new(Trace)
 	if err = findFailure(res, err); err == nil {
-		err = json.Unmarshal(res.body, t)
+		err = res.decodeJSON(t)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("fetch trace %s from %s: %w", a.TraceID, a.node.base.Host, err)

@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"iter"
 	"net/http"
@@ -172,7 +171,7 @@ func (c *Client) pollChanges(ctx context.Context, bucket string, w Watch, synced
 	if err != nil {
 		return p, err
 	}
-	if err := json.Unmarshal(res.body, &p); err != nil {
+	if err := res.decodeJSON(&p); err != nil {
 		return p, &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("read the events: %w", err)}
 	}
 	return p, nil
