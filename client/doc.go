@@ -32,6 +32,11 @@
 // A failed request returns an [*Error]. It reports the number of attempts and, for a write, whether the write
 // may have been applied. If a node responded, it wraps a [*kv.Error].
 //
+// # Concurrency
+//
+// Share one [Client] between goroutines. It sends their small requests over one connection to each node, and a
+// slow or canceled request does not delay the others.
+//
 // # Discovery
 //
 // It is enough to list a few nodes as endpoints. The client fetches the member list in the background, about

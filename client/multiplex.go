@@ -12,6 +12,7 @@ import (
 	"net"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -81,6 +82,7 @@ type sharedConn struct {
 
 	queued, spare []byte // the frames that await writing, and a buffer for the next ones
 	isWriting     bool
+	queuedCalls   atomic.Int32 // the number of frames in queued; may be read without the mutex
 
 	timer *time.Timer // runs checkTimes
 	due   time.Time
@@ -134,6 +136,7 @@ func (s *sharedConn) start(c *call, head, body []byte, now time.Time) uint32 {
 	}
 	s.queued = binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint32(s.queued, uint32(length)), number)
 	s.queued = append(append(s.queued, head...), body...)
+	s.queuedCalls.Add(1)
 	if s.isWriting {
 		return number
 	}
@@ -151,6 +154,7 @@ func (s *sharedConn) start(c *call, head, body []byte, now time.Time) uint32 {
 func (s *sharedConn) writeQueued() {
 	frames := s.queued
 	s.queued, s.spare = s.spare[:0], nil
+	s.queuedCalls.Store(0)
 	s.mu.Unlock()
 	_, err := s.conn.Write(frames)
 	s.mu.Lock()

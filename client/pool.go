@@ -65,13 +65,17 @@ func newPool(given []*endpoint) *pool {
 // pick returns the endpoint for the next attempt of a request, and how long to wait before using it.
 //
 // pick prefers the endpoints with the least trouble. Among those it takes the least tried, and then the one
-// with the shortest silence. It breaks ties in round-robin order.
+// with the shortest silence. It breaks ties in round-robin order. An endpoint keeps its turn while requests
+// to it are about to be written, because larger writes cost the client and the node less.
 func (p *pool) pick(now time.Time, tried visits) (*endpoint, time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if last := (p.turn + len(p.endpoints) - 1) % len(p.endpoints); p.endpoints[last].sharing.hasRoomInNextWrite() {
+		p.turn = last
+	}
 	best := 0
 	for i := range p.endpoints {
-		if p.compare(i, best, now, tried) < 0 {
+		if i != best && p.compare(i, best, now, tried) < 0 {
 			best = i
 		}
 	}

@@ -90,6 +90,27 @@ func TestPickPrefersUntried(t *testing.T) {
 	}
 }
 
+func TestEndpointKeepsItsTurnWhileRequestsAwaitWriting(t *testing.T) {
+	p, now, conn := poolOf(t, "ab"), time.Unix(0, 0), new(sharedConn)
+	p.named("a").sharing.current.Store(conn)
+	var picks string
+	for range maxRun + 3 {
+		e, _ := p.pick(now, nil)
+		if picks += e.base.Host; e.base.Host == "a" {
+			conn.queuedCalls.Add(1)
+		}
+	}
+	if want := strings.Repeat("a", maxRun) + "bab"; picks != want {
+		t.Errorf("picked %s, want %s", picks, want)
+	}
+	conn.queuedCalls.Store(1)
+	p.pick(now, nil)
+	p.markFailed(p.named("a"), now)
+	if e, _ := p.pick(now, nil); e.base.Host != "b" {
+		t.Error("a failed endpoint has kept its turn")
+	}
+}
+
 func TestPickWaitsForABusyEndpoint(t *testing.T) {
 	p, now := poolOf(t, "a"), time.Unix(0, 0)
 	p.markResponded(p.named("a"), now, 3*time.Second)

@@ -26,6 +26,9 @@ const (
 	// After a response above largeResponse, the bucket's next ordinaryReads reads use ordinary connections.
 	largeResponse = 60 << 10
 	ordinaryReads = 16
+
+	// maxRun is how many consecutive calls may go to one endpoint in order to be written together.
+	maxRun = 32
 )
 
 var errInvalidMessage = errors.New("the response on the shared connection is not valid HTTP")
@@ -51,6 +54,16 @@ func (s *sharing) retire() {
 	if conn := s.current.Load(); conn != nil {
 		conn.retire()
 	}
+}
+
+// hasRoomInNextWrite reports whether requests are about to be written, and another one should join them.
+func (s *sharing) hasRoomInNextWrite() bool {
+	conn := s.current.Load()
+	if conn == nil {
+		return false
+	}
+	queued := conn.queuedCalls.Load()
+	return queued > 0 && queued < maxRun
 }
 
 // claimOpening reports whether the caller should open a connection now. The first request opens none, because it may be the only one.

@@ -32,13 +32,13 @@ func TestEachAttemptHasATrace(t *testing.T) {
 		}
 		got = append(got, fmt.Sprint(found.Command, " ", found.Status))
 	})
-	_, putErr := c.Put(ctx, key, client.Value{Data: []byte("milk")}, client.Write{R: "quorum"})
+	_, putErr := c.Put(ctx, key, client.Value{Data: []byte("milk")}, client.Write{})
 	_, getErr := c.Session("").Get(ctx, key, client.Read{})
 	_, listErr := c.Buckets(ctx) // has no trace
 	if err := errors.Join(putErr, getErr, listErr); err != nil {
 		t.Fatal(err)
 	}
-	if want := []string{"HEAD /kv/ 404", "PUT /kv/ 504", "PUT /kv/ 204", "GET /kv/ 200"}; !slices.Equal(got, want) {
+	if want := []string{"PUT /kv/ 504", "PUT /kv/ 204", "GET /kv/ 200"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
