@@ -20,7 +20,8 @@ func TestTraceFlag(t *testing.T) {
 		code        int
 		out, stderr string
 	}{
-		{"put carts/ann milk", 0, "stored carts/ann, 4 B\n", `(?s)^HEAD carts/ann .*PUT carts/ann .*partition.*\nWaited [^\n]+\n$`},
+		{"put carts/ann milk", 0, "stored carts/ann, 4 B\n", `(?s)^PUT carts/ann .*partition.*\nWaited [^\n]+\n$`},
+		{"put carts/ann milk --r all", 0, "stored carts/ann, 4 B\n", `(?s)^HEAD carts/ann .*\nPUT carts/ann .*\nWaited [^\n]+\n$`},
 		{"get carts/ann", 0, "milk", `^GET carts/ann at n1 .*: ok in .*\nSTART`},
 		{"delete carts/ann", 0, "deleted carts/ann\n", `^DELETE carts/ann .*\nSTART`},
 		{"get carts/ann", base.ExitNotFound, "", `(?s): not_found in .*\nWaited .*\nstarling: `},
