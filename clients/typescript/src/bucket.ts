@@ -22,7 +22,8 @@ const ALL_VALUES = "*";
 /** With this header, the response to a read has no body. Unlike with HEAD, errors still have theirs. */
 const WITHOUT_BODY = { "if-none-match": "*" };
 
-type PutRequest = Omit<Request, "path" | "options"> & { body: Uint8Array };
+type WriteRequest = Pick<Request, "method" | "body" | "query" | "headers" | "hasFallback">;
+type PutRequest = WriteRequest & { body: Uint8Array };
 
 interface ListingJSON {
   keys: Text[];
@@ -41,7 +42,8 @@ export class Bucket {
   async get(key: string, options: GetOptions = {}): Promise<Entry> {
     checkOptions("a read", options);
     const reply = await this.#read(key, options);
-    return { key, siblings: parseSiblings(reply), ...parseVersion(reply) };
+    const { context, etag } = parseVersion(reply);
+    return { key, siblings: parseSiblings(reply), context, etag };
   }
 
   /** Reads a key's only value. It fails with the code "not_found" if there is none, and with "siblings" if there are several. */
@@ -91,7 +93,7 @@ export class Bucket {
   async #replaceAtNode(key: string, options: PutOptions, request: PutRequest): Promise<Written> {
     let refusal: StarlingError;
     try {
-      return await this.#write(key, options, { ...request, query: { ...request.query, overwrite: "read" } });
+      return await this.#write(key, options, { ...request, query: { overwrite: "read", ...request.query } });
     } catch (error) {
       if (!(error instanceof StarlingError)) throw error;
       error.context = ALL_VALUES;
@@ -218,13 +220,15 @@ export class Bucket {
 
   /** Lists keys in bytewise order. It fetches pages as the loop proceeds, so the result is not a snapshot. */
   async *keys(options: ListOptions = {}): AsyncGenerator<string> {
-    for await (const page of this.#list(options)) yield* page.keys.map(decodeName);
+    for await (const page of this.#list(options)) for (const key of page.keys) yield decodeName(key);
   }
 
   /** Lists keys with their values. */
   async *entries(options: ListOptions = {}): AsyncGenerator<Entry> {
     for await (const { entries = [] } of this.#list(options, "values")) {
-      yield* entries.map(({ key, values, context, etag }) => ({ key: decodeName(key), siblings: values.map(parseSibling), context, etag }));
+      for (const { key, values, context, etag } of entries) {
+        yield { key: decodeName(key), siblings: values.map(parseSibling), context, etag };
+      }
     }
   }
 
@@ -312,18 +316,20 @@ export class Bucket {
     }
   }
 
-  async #write(key: string, options: PutOptions, request: Omit<Request, "path" | "options">): Promise<Written> {
-    const { context, ifMatch, ifNoneMatch, sloppy } = options;
-    const overwrite = request.query?.overwrite ?? options.overwrite;
+  async #write(key: string, options: PutOptions, { method, body, query, headers, hasFallback }: WriteRequest): Promise<Written> {
+    const { context, ifMatch, ifNoneMatch, overwrite, sloppy } = options;
     const reply = await this.#transport.send({
-      ...request, path: formatPath("kv", this.name, key), options, write: "header", query: { ...request.query, overwrite, sloppy },
-      headers: { ...request.headers, [CONTEXT]: context || undefined, "if-match": ifMatch, "if-none-match": ifNoneMatch },
+      method, path: formatPath("kv", this.name, key), options, write: "header", body, hasFallback, query: { overwrite, sloppy, ...query },
+      headers: { [CONTEXT]: context || undefined, "if-match": ifMatch, "if-none-match": ifNoneMatch, ...headers },
     });
     // A captive portal or a misconfigured proxy responds with 200 to everything.
     if (reply.status !== 204) throw reply.reject(`has status ${reply.status} instead of 204`);
-    const siblingCount = Number(reply.headers.get("x-starling-siblings") ?? (request.method === "PUT" ? 1 : 0));
+    const siblingCount = Number(reply.headers.get("x-starling-siblings") ?? (method === "PUT" ? 1 : 0));
     const holds = reply.headers.get("x-starling-holds")?.split(", ");
-    return { ...parseVersion(reply), siblingCount, writeId: reply.call.writeId ?? "", ...(holds && { holds }) };
+    const version = parseVersion(reply);
+    const written: Written = { context: version.context, etag: version.etag, siblingCount, writeId: reply.call.writeId ?? "" };
+    if (holds) written.holds = holds;
+    return written;
   }
 
   #list(options: ListOptions, include?: "values"): AsyncGenerator<ListingJSON> {

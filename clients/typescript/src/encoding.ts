@@ -40,17 +40,27 @@ export function fromLatin1(text: string): Uint8Array {
   return bytes;
 }
 
+/** The built-in methods are many times faster than atob and btoa, but older browsers lack them. */
+function toBase64(bytes: Uint8Array & { toBase64?(): string }): string {
+  return bytes.toBase64?.() ?? btoa(toLatin1(bytes));
+}
+
+function fromBase64(text: string): Uint8Array {
+  return (Uint8Array as { fromBase64?(text: string): Uint8Array }).fromBase64?.(text) ?? fromLatin1(atob(text));
+}
+
 export function encodeText(data: string | Uint8Array): Text {
+  if (typeof data === "string" && !/[\ud800-\udfff]/u.test(data)) return data;
   const bytes = toBytes(data);
   try {
     return strictDecoder.decode(bytes);
   } catch {
-    return { base64: btoa(toLatin1(bytes)) };
+    return { base64: toBase64(bytes) };
   }
 }
 
 export function decodeBytes(text: Text): Uint8Array {
-  return typeof text === "string" ? encoder.encode(text) : fromLatin1(atob(text.base64));
+  return typeof text === "string" ? encoder.encode(text) : fromBase64(text.base64);
 }
 
 export function decodeName(text: Text): string {
@@ -62,7 +72,7 @@ const BINARY_FIELD = "base64:";
 /** Encodes a name for use as the key of a JSON object. */
 export function encodeField(name: string): string {
   const text = encodeText(name);
-  return typeof text === "string" && !text.startsWith(BINARY_FIELD) ? text : BINARY_FIELD + btoa(toLatin1(toBytes(name)));
+  return typeof text === "string" && !text.startsWith(BINARY_FIELD) ? text : BINARY_FIELD + toBase64(toBytes(name));
 }
 
 export function decodeField(field: string): string {
@@ -83,7 +93,9 @@ export function formatPath(route: string, ...names: string[]): string {
   }
   // A proxy may decode the slash, and the rest of the name would become part of the key.
   if (names[0].includes("/")) throw badRequest(`the bucket name "${names[0]}" has a slash: move that part into the key`);
-  return `/${route}/${names.map(escapeName).join("/")}`;
+  let path = `/${route}`;
+  for (const name of names) path += `/${escapeName(name)}`;
+  return path;
 }
 
 export type Query = Record<string, string | number | boolean | undefined>;
@@ -113,6 +125,15 @@ export function parseDuration(duration: Duration): number {
     throw badRequest(`invalid duration "${duration}": use milliseconds, or a string such as "90s", "36h" or "30d"`);
   }
   return Math.round([...duration.matchAll(DURATION_PART)].reduce((sum, [, count, unit]) => sum + Number(count) * UNITS[unit], 0));
+}
+
+/** The text that was parsed last. Consecutive responses mostly have the same Date header. */
+let lastDate = { text: "", time: NaN };
+
+/** Returns the time in a Date header, or NaN. */
+export function parseDateHeader(text: string): number {
+  if (text !== lastDate.text) lastDate = { text, time: Date.parse(text) };
+  return lastDate.time;
 }
 
 export function parseTime(text?: string | null): Date | undefined {

@@ -24,9 +24,10 @@ export interface HttpRequest {
 }
 
 /** Names are in lower case. The values of a repeated header are joined with commas. */
-export interface ResponseHeaders extends Iterable<[string, string]> {
+export interface ResponseHeaders {
   get(name: string): string | null | undefined;
   has(name: string): boolean;
+  forEach(visit: (value: string, name: string) => void): void;
 }
 
 export interface HttpResponse {

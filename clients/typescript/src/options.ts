@@ -172,10 +172,11 @@ const MAX_WARNINGS = 100;
 export function checkOptions(call: keyof typeof ACCEPTED, options: object = {}): void {
   const accepted = acceptedSets.get(call);
   const isResult = Object.hasOwn(options, "siblings") || Object.hasOwn(options, "siblingCount");
-  for (const [name, value] of Object.entries(options)) {
-    if (isResult && RESULT_FIELDS.has(name)) continue;
+  for (const name of Object.keys(options)) {
+    if (accepted?.has(name) || (isResult && RESULT_FIELDS.has(name))) continue;
+    const value: unknown = Reflect.get(options, name);
     // The ETag of a missing key or a lost lock is undefined, so a condition counts even without a value.
-    if (accepted?.has(name) || ((value === undefined || value === false) && !/^if/i.test(name))) continue;
+    if ((value === undefined || value === false) && !/^if/i.test(name)) continue;
     const simplify = (text: string) => text.toLowerCase().replaceAll("_", "");
     const meant = [...(accepted ?? [])].find((known) => simplify(known) === simplify(name));
     const message = `${call} takes no option "${name}": ${meant ? `write ${meant}` : "remove it, or give it to a call that takes it"}`;

@@ -46,14 +46,15 @@ export class Endpoint implements Address {
 
   /** A silent node that has failed stays down after its penalty, so that probes test it instead of callers' requests. */
   get isDown(): boolean {
-    return this.isSuspect || (this.isSilent && this.failures > 0);
+    return this.isSuspect || (this.failures > 0 && this.isSilent);
   }
 
   /** Ranks the reasons to avoid the endpoint. It is 0 if there is none. */
   get trouble(): number {
-    if (this.isSilent && this.failures > 0) return 3;
-    if (this.isSuspect || this.busyUntil > performance.now()) return 2;
-    return Number(this.isSilent);
+    const now = performance.now();
+    const isSilent = this.silentFrom <= now;
+    if (isSilent && this.failures > 0) return 3;
+    return Math.max(this.suspectUntil, this.busyUntil) > now ? 2 : Number(isSilent);
   }
 
   /** Records a passed probe. A probe does not show which node has responded, so a discovered address must be verified again. */

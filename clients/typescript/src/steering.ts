@@ -133,8 +133,9 @@ export class Steering {
   /** Starts the probes that are due. */
   probeSilent(): void {
     if (!this.#canSteer) return;
+    const now = performance.now();
     for (const endpoint of this.pool.listCandidates()) {
-      if (endpoint.isSilent && endpoint.probeDue <= performance.now()) void this.#probe(endpoint);
+      if (endpoint.silentFrom <= now && endpoint.probeDue <= now) void this.#probe(endpoint);
     }
   }
 

@@ -1,3 +1,5 @@
+import { parseDateHeader } from "./encoding.js";
+
 /** Returns the delay after a number of failures. It doubles from 50 ms to 2 s, and jitter shortens it by up to half. */
 export function backoffDelay(failures: number): number {
   return Math.min(2000, 25 * 2 ** failures) * (1 - Math.random() / 2);
@@ -123,28 +125,32 @@ export class Clock {
   }
 
   #chooseOffset(): number {
-    const offsets = [...this.#samples.values()].map((sample) => sample.offset);
-    return offsets.filter((offset) => Math.abs(offset - this.#refused) >= REFUSAL_MARGIN).sort((a, b) => Math.abs(a) - Math.abs(b))[0] ?? 0;
+    let best = Infinity;
+    for (const { offset } of this.#samples.values()) {
+      if (Math.abs(offset - this.#refused) >= REFUSAL_MARGIN && Math.abs(offset) < Math.abs(best)) best = offset;
+    }
+    return best === Infinity ? 0 : best;
   }
 
   /** Reports whether there is no current sample, or the only one comes from another endpoint and contradicts the local clock. */
   needsSample(url: string): boolean {
-    this.#dropStaleSamples();
+    this.#dropStaleSamples(this.local(), performance.now());
     return this.#samples.size === 0 || (this.#samples.size === 1 && !this.#samples.has(url) && this.#chooseOffset() !== 0);
   }
 
   /** Records the Date header of a response that has just arrived. A missing header confirms the current estimate. */
   observe(url: string, date: string | null | undefined, roundTrip: number): void {
     if (roundTrip > MAX_ROUND_TRIP) return;
-    this.#dropStaleSamples();
     const time = this.local();
-    const lowest = Date.parse(date ?? "") - time;
+    const uptime = performance.now();
+    this.#dropStaleSamples(time, uptime);
+    const lowest = parseDateHeader(date ?? "") - time;
     const highest = lowest + DATE_RESOLUTION + Math.ceil(roundTrip);
     let offset = this.#samples.get(url)?.offset ?? 0;
     if (Number.isNaN(lowest)) offset = this.#chooseOffset();
     // Err toward the future, because a retry may spare data that is newer than its ID.
     else if (offset < lowest || offset > highest) offset = lowest < TOLERATED_SKEW && highest > -TOLERATED_SKEW ? 0 : highest;
-    this.#samples.set(url, { offset, time, uptime: performance.now() });
+    this.#samples.set(url, { offset, time, uptime });
   }
 
   /** Ignores the endpoints that report this ID's time, until the next refusal. A wrong Date would otherwise fail every write. */
@@ -152,11 +158,11 @@ export class Clock {
     this.#refused = parseInt(writeId.replace("-", "").slice(0, 12), 16) - this.local();
   }
 
-  #dropStaleSamples(): void {
-    for (const [url, { time, uptime }] of this.#samples) {
-      const age = performance.now() - uptime;
-      if (age > SAMPLE_LIFETIME || Math.abs(this.local() - time - age) > TOLERATED_JUMP) this.#samples.delete(url);
-    }
+  #dropStaleSamples(time: number, uptime: number): void {
+    this.#samples.forEach((sample, url) => {
+      const age = uptime - sample.uptime;
+      if (age > SAMPLE_LIFETIME || Math.abs(time - sample.time - age) > TOLERATED_JUMP) this.#samples.delete(url);
+    });
   }
 
   /** Returns a UUIDv7. */

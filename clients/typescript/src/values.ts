@@ -17,6 +17,9 @@ export function json(data: unknown, meta?: Record<string, string>): Value {
   return { data: JSON.stringify(data), contentType: "application/json", meta };
 }
 
+const decoder = new TextDecoder();
+const strictDecoder = new TextDecoder("utf-8", { fatal: true });
+
 /** One value of a key. A key has several after concurrent writes. */
 export class Sibling {
   contentType?: string;
@@ -35,7 +38,7 @@ export class Sibling {
   text(): string {
     try {
       // Some programs store text with an encoding such as "utf-8", so the name alone proves nothing.
-      return new TextDecoder("utf-8", { fatal: Boolean(this.contentEncoding) }).decode(this.data);
+      return (this.contentEncoding ? strictDecoder : decoder).decode(this.data);
     } catch (cause) {
       throw new TypeError(`the value is compressed with ${this.contentEncoding}: decompress its data first`, { cause });
     }
@@ -106,8 +109,9 @@ export function formatExpiry(siblings: Sibling[]): string {
 }
 
 export function formatValueHeaders(value: FullValue): Record<string, string | undefined> {
-  const meta = Object.entries(value.meta ?? {}).map(([name, text]) => [META + name, toLatin1(toBytes(String(text)))]);
-  return { "content-type": value.contentType, "content-encoding": value.contentEncoding, ...Object.fromEntries(meta) };
+  const headers: Record<string, string | undefined> = { "content-type": value.contentType, "content-encoding": value.contentEncoding };
+  for (const [name, text] of Object.entries(value.meta ?? {})) headers[META + name] = toLatin1(toBytes(String(text)));
+  return headers;
 }
 
 export function parseAttributes(value: ValueJSON) {
@@ -130,7 +134,8 @@ const ZSTD_SIGNATURE = [0x28, 0xb5, 0x2f, 0xfd];
  * does that only if it knows every coding in the list.
  */
 function findRemainingEncoding({ headers, body }: Reply): string | undefined {
-  const encoding = headers.get("content-encoding") ?? "";
+  const encoding = headers.get("content-encoding");
+  if (!encoding) return;
   const codings = encoding.toLowerCase().split(/\s*,\s*/).filter((coding) => coding && coding !== "identity");
   const hasStoredLength = headers.get("content-length") === String(body.length);
   const isLeft = (coding: string): boolean => {
@@ -151,11 +156,14 @@ export function parseSiblings(reply: Reply): Sibling[] {
     return siblings.map((s) => parseSibling({ ...s, data: { base64: s.value ?? "" } }));
   }
   if (reply.status !== 200) return [];
-  const meta = [...reply.headers].filter(([name]) => name.startsWith(META));
+  const meta: [string, string][] = [];
+  reply.headers.forEach((text, name) => {
+    if (name.startsWith(META)) meta.push([name.slice(META.length), toName(fromLatin1(text))]);
+  });
   return [new Sibling(reply.body, {
     contentType: reply.headers.get("content-type") ?? undefined,
     contentEncoding: findRemainingEncoding(reply),
-    meta: Object.fromEntries(meta.map(([name, text]) => [name.slice(META.length), toName(fromLatin1(text))])),
+    meta: meta.length > 0 ? Object.fromEntries(meta) : {},
     modified: parseTime(reply.headers.get("last-modified")),
     expires: parseTime(reply.headers.get("x-starling-expires")),
   })];
