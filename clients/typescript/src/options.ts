@@ -6,7 +6,7 @@ export interface ClientOptions {
   token?: string | (() => string | Promise<string>);
   /** Sends the token to the given endpoints even over plain HTTP to another machine, where anyone on the network can read it. */
   allowTokenOverHttp?: boolean;
-  /** Replaces the global fetch. It must not retry requests itself. */
+  /** Sends all requests, in place of the global fetch or Node's faster connections. It must not retry requests itself. */
   fetch?: (url: string, init: RequestInit) => Promise<Response>;
   /**
    * The maximum number of attempts for one request, across all nodes. The default is 8.

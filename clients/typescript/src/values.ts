@@ -23,7 +23,7 @@ const strictDecoder = new TextDecoder("utf-8", { fatal: true });
 /** One value of a key. A key has several after concurrent writes. */
 export class Sibling {
   contentType?: string;
-  /** Set if `data` is compressed. When `get` finds a single value, fetch decompresses it if it knows the encoding. */
+  /** Set if `data` is compressed. When `get` finds a single value, it is decompressed if fetch knows the encoding. */
   contentEncoding?: string;
   /** The metadata, with names in lower case. */
   meta: Record<string, string> = {};

@@ -442,7 +442,8 @@ test("a put keeps its write ID and its doubt if the refusal follows a lost respo
     const error: StarlingError = await bucket.put("k", "v").then(() => assert.fail(), (error) => error);
     const writeId = sent[0].headers.get("x-starling-write-id");
     assert.deepEqual([error.code, error.outcome, error.writeId], ["lacks_role", "unknown", writeId]);
-    if (rest.length === 2) assert.deepEqual(["write-id", "attempt"].map((name) => sent[3].headers.get(`x-starling-${name}`)), [writeId, null]);
+    const fallback = sent[3]?.headers;
+    if (rest.length === 2) assert.deepEqual([fallback.get("x-starling-write-id"), fallback.get("x-starling-attempt")], [writeId, null]);
     await bucket.put("k", "v");
     assert.ok(isReadAtNode(sent.at(-1)!), "a failed fallback was remembered");
   }

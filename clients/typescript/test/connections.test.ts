@@ -269,6 +269,22 @@ test("a call that times out retires the connection", async (t) => {
   await awaitClose(socket);
 });
 
+test("a failed probe retires the connection", async (t) => {
+  const [{ node, socket }, other] = [await startShared(t), await new FakeNode().start(t)];
+  const bucket = new Client([node.url, other.url], { discovery: false }).bucket("b");
+  const controller = new AbortController();
+  const read = bucket.get("held", { signal: controller.signal });
+  await node.awaitRequest("held");
+  controller.abort();
+  await assert.rejects(read, { code: "aborted" });
+  const later = performance.now() + 5000;
+  t.mock.method(performance, "now", () => later);
+  node.handle = (request) => request.respond("", "", 503);
+  await bucket.get("k");
+  await awaitClose(socket);
+  assert.deepEqual(node.requests.map(({ key }) => key), ["held", "readyz"]);
+});
+
 test("a connection is not used after an idle minute, or after a silent second that follows a canceled call", async (t) => {
   const { node, socket, bucket } = await startShared(t);
   let now = performance.now();
