@@ -278,7 +278,7 @@ func (in *Request) mayMutateAlone() bool {
 	return in.ReadSet == nil && in.AllowsMinority()
 }
 
-// askAllReplicas returns q as a read that calls all replicas at once, for a put or delete. A read on which the write depends
+// askAllReplicas returns q as a read that may use any replica, for a put or delete. A read on which the write depends
 // may take until the deadline. Any other ends with the replies that arrive in time, so that the write is as available as its
 // w promises.
 func (pre *preReader) askAllReplicas(q read.Request, now time.Time) read.Request {
@@ -286,7 +286,8 @@ func (pre *preReader) askAllReplicas(q read.Request, now time.Time) read.Request
 	case pre.isMajorityOverwrite() && pre.W.Overlaps(quorum.One, pre.N) && !pre.W.ByZone():
 		// The write waits for all replicas anyway, so it can also find the values that were written with a lower w or n.
 		q.Need, q.AwaitAll, q.Suffices = quorum.All, true, hasHalfInSync
-	case pre.isMajorityOverwrite():
+	case pre.isMajorityOverwrite(): // the write would not wait for the replies beyond a majority, so it asks for them only as hedges
+		q.Hedge = message.HedgeAuto
 		q.Suffices = hasHalfInSync
 	case pre.isLongDelayed(now):
 		q.Suffices = hasHalfReplied
