@@ -1,7 +1,8 @@
 """Parses the address of an endpoint, and finds the HTTP proxy for it."""
 
+import base64
 import re
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, unquote_to_bytes, urlsplit
 lazy from urllib.request import getproxies, proxy_bypass
 
 
@@ -25,16 +26,17 @@ class Address:
         self.path = quote(parts.path, safe="/%:!$&'()*+;=")
         self.is_loopback = bool(re.fullmatch(r"127(\.\d+){3}|::1|(.*\.)?localhost", self.host))
         # Requests to this machine carry their token unencrypted, which a proxy must not see.
-        self.proxy = None if self.is_loopback else _find_proxy(parts.scheme, self.authority)
+        self.proxy, self.proxy_headers = (None, {}) if self.is_loopback else _find_proxy(parts.scheme, self.authority)
         self.may_share = not (self.path or self.proxy)
 
 
-def _find_proxy(scheme: str, authority: str) -> str | None:
-    """Return the URL of the proxy that the environment sets for a server."""
+def _find_proxy(scheme: str, authority: str) -> tuple[str | None, dict[str, str]]:
+    """Return the URL of the environment's proxy for a server, and the headers for it. The URL has no password, because errors show it."""
     proxies = getproxies()
     if not (proxy := proxies.get(scheme) or proxies.get("all")) or proxy_bypass(authority):
-        return None
-    proxy = proxy if "://" in proxy else f"http://{proxy}"
-    if not proxy.startswith(("http://", "https://")):
+        return None, {}
+    url = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
+    if url.scheme not in ("http", "https"):
         raise ValueError(f"the proxy for {authority} is not an HTTP or HTTPS proxy: set another one, or add the host to NO_PROXY")
-    return proxy
+    login = base64.b64encode(unquote_to_bytes(f"{url.username}:{url.password or ''}")).decode()
+    return f"{url.scheme}://{url.netloc.rpartition('@')[2]}", {"proxy-authorization": f"Basic {login}"} if url.username else {}

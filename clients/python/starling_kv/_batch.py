@@ -10,7 +10,7 @@ from ._errors import StarlingError, parse_error, report_remainder
 from ._options import BatchOptions, Duration, WriteOptions
 from ._runners import Steps
 from ._transport import Call, Reply, Transport, back_off
-from ._values import Entry, Storable, expand_value, parse_entry
+from ._values import Entry, Storable, Value, parse_sibling
 
 
 @dataclass(frozen=True)
@@ -21,9 +21,9 @@ class _Request:
 
     def _encode(self) -> dict[str, Any]:
         check_conditions(vars(self))
-        fields = {name: value for name, value in vars(self).items() if value not in (None, ...)}
-        path = format_path(fields.pop("bucket"), fields.pop("key"))
-        return {self._op: path, **fields}
+        fields = {name: value for name, value in vars(self).items() if value is not None and value is not ...}
+        fields[self._op] = format_path(fields.pop("bucket"), fields.pop("key"))
+        return fields
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,11 +72,14 @@ class Put(_Change):
     ttl: Duration | None = None
 
     def _encode(self) -> dict[str, Any]:
-        value = expand_value(self.value)
-        return super()._encode() | drop_none({
-            "value": encode_text(value.data), "content_type": value.content_type, "content_encoding": value.content_encoding,
-            "meta": dict(value.meta) or None, "ttl": format_duration(self.ttl),
-        })
+        fields, value = super()._encode(), self.value
+        if isinstance(value, Value):
+            meta = dict(value.meta) or None
+            fields |= drop_none({"content_type": value.content_type, "content_encoding": value.content_encoding, "meta": meta})
+        fields["value"] = encode_text(value.data if isinstance(value, Value) else value)
+        if self.ttl is not None:
+            fields["ttl"] = format_duration(self.ttl)
+        return fields
 
 
 @dataclass(frozen=True)
@@ -180,12 +183,12 @@ def _parse_results(reply: Reply, requests: Sequence[_Request]) -> list[Result]:
 
 
 def _parse_result(request: _Request, answer: dict[str, Any]) -> Result:
-    entry, is_read = parse_entry(request.key, answer), isinstance(request, Get)
-    if "error" in answer and not (is_read and answer["status"] == 404):
-        return Result(**vars(entry), error=parse_error(answer["status"], answer["error"], not is_read))
-    holds = tuple(answer.get("holds", ()))
-    deletes_key = isinstance(request, Delete) and not request.context and request.if_match is ...
-    return Result(
-        **vars(entry), sibling_count=answer.get("sibling_count", 1 if isinstance(request, Put) else len(entry.siblings)),
-        error=report_remainder(holds) if holds and deletes_key else None, holds=holds,
-    )
+    siblings = [parse_sibling(value) for value in answer.get("values", ())]
+    count, error, holds = 0, None, ()
+    if "error" in answer and not (isinstance(request, Get) and answer["status"] == 404):
+        error = parse_error(answer["status"], answer["error"], not isinstance(request, Get))
+    else:
+        count, holds = answer.get("sibling_count", 1 if isinstance(request, Put) else len(siblings)), tuple(answer.get("holds", ()))
+        if holds and isinstance(request, Delete) and not request.context and request.if_match is ...:
+            error = report_remainder(holds)
+    return Result(request.key, siblings, answer.get("context"), answer.get("etag"), count, error, holds)

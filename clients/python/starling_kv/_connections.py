@@ -10,13 +10,14 @@ import math
 import ssl
 import time
 from collections.abc import AsyncGenerator, Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 
 from ._messages import NetworkError, Request, Response
-from ._process import Process, identify_process, run_in_thread
+from ._process import Process, identify_process
 from ._shared import DECLINED, Sharing
 from ._shared_async import AsyncSharedConnection
 from ._shared_sync import SharedCall, SyncSharedConnection
+from ._workers import Workers
 lazy from ._http_async import AsyncHTTP
 lazy from ._http_sync import SyncHTTP
 
@@ -29,11 +30,15 @@ def _defer_tls(tls: ssl.SSLContext | None) -> Callable[[], ssl.SSLContext]:
 
 
 class _ProcessConnections:
-    def __init__(self, load_tls: Callable[[], ssl.SSLContext]) -> None:
-        self._http = SyncHTTP(load_tls)
+    """The connections of a Client in one process."""
+
+    def __init__(self, http: SyncHTTP, load_tls: Callable[[], ssl.SSLContext]) -> None:
+        self._http = http
+        self._workers = Workers()
         self._sharing = Sharing(lambda address: SyncSharedConnection(address, load_tls() if address.is_tls else None))
 
     def send(self, request: Request) -> Response | None:
+        """Start or continue a request. Return None if it is late."""
         pending, request.pending = request.pending, None
         if pending is None and (connection := self._sharing.choose(request)):
             pending = connection.start(request)
@@ -52,14 +57,14 @@ class _ProcessConnections:
         if pending is None and request.late_at == math.inf:
             return self._send_ordinary(request)
         # urllib3 cannot suspend a request, so one that may become late needs a thread.
-        future: Future[Response] = pending or run_in_thread(self._send_ordinary, request)
-        try:
-            return future.result(None if request.late_at == math.inf else request.late_at - time.monotonic())
-        except TimeoutError:
-            if time.monotonic() < request.late_at:  # A signal handler has raised it.
-                raise
-            request.pending = future
-            return None
+        future: Future[Response] = pending or self._workers.submit(self._send_ordinary, request)
+        if wait([future], None if request.late_at == math.inf else request.late_at - time.monotonic()).done:
+            return future.result()
+        request.pending = future
+        return None
+
+    def send_in_background(self, request: Request) -> Future[Response | None]:
+        return self._workers.submit(self.send, request)
 
     def close(self) -> None:
         self._sharing.close()
@@ -78,15 +83,18 @@ class _ProcessConnections:
 class SyncConnections:
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         self._load_tls = _defer_tls(tls)
+        self._create_http = SyncHTTP  # This imports urllib3, which would otherwise make the first request look late.
         self._processes: dict[Process, _ProcessConnections] = {}
         self._is_closed = False
 
-    def send(self, request: Request) -> Response | None:
+    def get(self) -> _ProcessConnections:
+        """Return the connections of this process."""
         if self._is_closed:
             raise RuntimeError(_CLOSED)
         process = identify_process()
-        own = self._processes.get(process) or self._processes.setdefault(process, _ProcessConnections(self._load_tls))
-        return own.send(request)
+        if own := self._processes.get(process):
+            return own
+        return self._processes.setdefault(process, _ProcessConnections(self._create_http(self._load_tls), self._load_tls))
 
     def refuse_requests(self) -> None:
         self._is_closed = True
@@ -97,11 +105,15 @@ class SyncConnections:
 
 
 class _LoopConnections:
-    def __init__(self, load_tls: Callable[[], ssl.SSLContext]) -> None:
-        self._http = AsyncHTTP(load_tls)
+    """The connections of an AsyncClient in one event loop."""
+
+    def __init__(self, http: AsyncHTTP, load_tls: Callable[[], ssl.SSLContext]) -> None:
+        self.is_closed = False
+        self._http = http
         self._sharing = Sharing(lambda address: AsyncSharedConnection(address, load_tls() if address.is_tls else None))
 
     async def send(self, request: Request) -> Response | None:
+        """Start or continue a request. Return None if it is late."""
         pending, request.pending = request.pending, None
         if pending is None and (connection := self._sharing.choose(request)):
             pending = connection.start(request)
@@ -133,10 +145,11 @@ class _LoopConnections:
         request.pending = task
         return None
 
-    async def aclose(self) -> None:
-        await cancel_tasks([connection.opening for connection in self._sharing.close()])
-        await self._http.aclose()
-        await asyncio.sleep(0)  # The loop closes aborted sockets in its next iteration.
+    def close(self) -> list[asyncio.Task[None]]:
+        """Close all connections. Return the tasks that have opened the shared ones, which end within a few iterations of the loop."""
+        self.is_closed = True
+        self._http.close()
+        return [connection.opening for connection in self._sharing.close()]
 
     async def _send_ordinary(self, request: Request) -> Response:
         try:
@@ -153,6 +166,7 @@ class AsyncConnections:
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         self._load_tls = _defer_tls(tls)
+        self._create_http = AsyncHTTP  # This imports aiohttp, which would otherwise make the first request look late.
         self._loops: dict[tuple[Process, asyncio.AbstractEventLoop], tuple[_LoopConnections, AsyncGenerator[None]]] = {}
         self._is_closed = False
 
@@ -161,9 +175,9 @@ class AsyncConnections:
         if self._is_closed:
             raise RuntimeError(_CLOSED)
         owner = identify_process(), asyncio.get_running_loop()
-        if not (entry := self._loops.get(owner)):
+        if not (entry := self._loops.get(owner)) or entry[0].is_closed:  # Other generators may send requests during a shutdown.
             self._forget_closed_loops()
-            connections = _LoopConnections(self._load_tls)
+            connections = _LoopConnections(self._create_http(self._load_tls), self._load_tls)
             self._loops[owner] = entry = connections, _close_at_shutdown(connections)
             next(anext(entry[1]).__await__(), None)  # Starting the generator registers it with the loop.
         return entry[0]
@@ -171,7 +185,9 @@ class AsyncConnections:
     async def aclose(self) -> None:
         self._is_closed = True
         if entry := self._loops.pop((identify_process(), asyncio.get_running_loop()), None):
+            await cancel_tasks(entry[0].close())
             await entry[1].aclose()
+            await asyncio.sleep(0)  # The loop closes aborted sockets in its next iteration.
 
     def _forget_closed_loops(self) -> None:
         """If a loop did not shut down properly, the garbage collector closes its sockets."""
@@ -187,7 +203,7 @@ async def _close_at_shutdown(connections: _LoopConnections) -> AsyncGenerator[No
         yield
     finally:
         if process == identify_process():
-            await connections.aclose()
+            connections.close()
 
 
 async def cancel_tasks[T](tasks: list[asyncio.Task[T]]) -> None:

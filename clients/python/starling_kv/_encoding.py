@@ -33,6 +33,8 @@ def to_name(data: bytes) -> str:
 
 
 def encode_text(data: str | bytes) -> Text:
+    if isinstance(data, str) and data.isascii():
+        return data
     raw = to_bytes(data)
     try:
         return raw.decode()
@@ -45,7 +47,7 @@ def decode_bytes(text: Text) -> bytes:
 
 
 def decode_name(text: Text) -> str:
-    return to_name(decode_bytes(text))
+    return text if isinstance(text, str) else to_name(decode_bytes(text))
 
 
 def encode_field(name: str) -> str:

@@ -23,6 +23,10 @@ _SURROGATE = re.compile("[\udc80-\udcff]")
 
 
 class _Connector(aiohttp.TCPConnector):
+    def abort(self) -> None:
+        """Unlike close, this starts no task, which a loop that is shutting down would destroy with an error message."""
+        self._close(abort_ssl=True)
+
     def __del__(self, _warnings: object = None) -> None:
         """Leave the sockets to the garbage collector. Closing them in a forked process would remove them from its parent's loop."""
 
@@ -58,8 +62,8 @@ class AsyncHTTP:
         except _ERRORS as cause:
             raise NetworkError(cause, is_sent=not isinstance(cause, _CONNECT_ERRORS)) from cause
 
-    async def aclose(self) -> None:
-        await self._connector.close(abort_ssl=True)
+    def close(self) -> None:
+        self._connector.abort()
 
     async def _exchange(self, request: Request, timeout: asyncio.Timeout) -> Response:
         def extend_timeout() -> None:
@@ -72,18 +76,22 @@ class AsyncHTTP:
                 extend_timeout()
 
         address, is_large = request.address, len(request.body) > MAX_SMALL_BODY
+        headers = request.headers | ({} if address.is_tls else address.proxy_headers)  # aiohttp uses proxy_headers only for a tunnel.
+        if is_large:
+            headers["content-length"] = str(len(request.body))
         async with self._session.request(
-            request.method, URL(address.origin + address.path + request.target, encoded=True), allow_redirects=False,
-            headers=request.headers | {"content-length": str(len(request.body))} if is_large else request.headers,
-            data=upload() if is_large else request.body or None, proxy=address.proxy, ssl=self._load_tls() if address.is_tls else True,
+            request.method, URL(address.origin + address.path + request.target, encoded=True), headers=headers,
+            data=upload() if is_large else request.body or None, allow_redirects=False,
+            proxy=address.proxy, proxy_headers=dict(address.proxy_headers), ssl=self._load_tls() if address.is_tls else True,
         ) as response:
-            request.note_progress(response.status)
             chunks = []
-            while chunk := await response.content.readany():
-                chunks.append(chunk)
-                if not response.content.at_eof():
-                    request.note_progress(response.status)
+            while True:
+                request.note_progress(response.status)
+                if not response.content.is_eof():
                     extend_timeout()
+                chunks.append(await response.content.readany())
+                if response.content.at_eof():
+                    break
             return response.status, collect_headers(response.headers.items()), b"".join(chunks)
 
     def _send_binary_headers(self, request: Request) -> Response:

@@ -4,7 +4,6 @@ import ssl
 import time
 from collections.abc import Callable
 from typing import Any
-from urllib.parse import unquote, urlsplit
 
 import urllib3
 from urllib3.connection import HTTPConnection, HTTPSConnection
@@ -83,10 +82,9 @@ class SyncHTTP:
     def _create_pool(self, address: Address) -> urllib3.HTTPConnectionPool:
         settings: dict[str, Any] = {"maxsize": _MAX_IDLE_CONNECTIONS} | ({"ssl_context": self._load_tls()} if address.is_tls else {})
         if address.proxy:
-            proxy = urlsplit(address.proxy)
-            login = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}" if proxy.username else None
-            settings["proxy_headers"] = urllib3.make_headers(proxy_basic_auth=login)
-        manager = urllib3.ProxyManager(address.proxy, **settings) if address.proxy else urllib3.PoolManager(**settings)
+            manager: urllib3.PoolManager = urllib3.ProxyManager(address.proxy, proxy_headers=address.proxy_headers, **settings)
+        else:
+            manager = urllib3.PoolManager(**settings)
         pool = manager.connection_from_url(address.origin)
         pool.ConnectionCls = _TLSConnection if pool.scheme == "https" else _Connection
         return pool

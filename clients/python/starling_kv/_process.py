@@ -2,9 +2,6 @@
 
 import os
 import threading
-from collections.abc import Callable
-from concurrent.futures import Future
-from contextvars import copy_context
 
 Process = tuple[int, int]
 
@@ -23,23 +20,6 @@ if hasattr(os, "register_at_fork"):
 def identify_process() -> Process:
     """Return a value that differs after a fork. Some servers fork without running Python's hooks, and process IDs are reused."""
     return os.getpid(), _forks
-
-
-def run_in_thread[A, T](function: Callable[[A], T], argument: A) -> Future[T]:
-    """Call a function in a new thread. Unlike that of an executor, the thread does not delay the end of the program."""
-
-    def run() -> None:
-        try:
-            future.set_result(function(argument))
-        except Exception as error:  # noqa: BLE001 - the future raises it again
-            future.set_exception(error)
-
-    future: Future[T] = Future()
-    try:
-        threading.Thread(target=run, name="starling_kv", daemon=True, context=copy_context()).start()
-    except RuntimeError:  # The process has too many threads, or is exiting.
-        run()
-    return future
 
 
 class ProcessLock:

@@ -16,7 +16,7 @@ from typing import Any
 
 from ._connections import AsyncConnections, SyncConnections, cancel_tasks
 from ._messages import Request
-from ._process import Process, identify_process, run_in_thread
+from ._process import Process, identify_process
 
 
 @dataclass
@@ -101,7 +101,7 @@ class SyncRunner:
 
     def _perform(self, effect: Effect) -> object:
         if isinstance(effect, Request):
-            return self._connections.send(effect)
+            return self._connections.get().send(effect)
         match effect:
             case Sleep(seconds):
                 time.sleep(seconds)
@@ -176,7 +176,7 @@ class SyncRunner:
     def _perform_in_branch(self, effect: Effect, has_response: threading.Event) -> _Branch:
         match effect:
             case Request():
-                future = run_in_thread(self._connections.send, effect)
+                future = self._connections.get().send_in_background(effect)
                 future.add_done_callback(lambda _: has_response.set())
                 try:
                     while not future.done():

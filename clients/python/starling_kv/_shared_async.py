@@ -86,9 +86,11 @@ class AsyncSharedConnection(SharedConnection[_Call], asyncio.BufferedProtocol):
         try:
             self._receive(data if self._greeting == GREETING else b"")
         except ValueError as cause:
-            self.close(cause)
+            self._recall_unsent()
+            self._fail_calls(cause)
         if not self.is_open:
-            self.retire()
+            self._recall_unsent()
+            self._loop.call_soon(self.retire)  # uvloop logs an error if a TLS connection is aborted in this callback.
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
@@ -117,7 +119,7 @@ class AsyncSharedConnection(SharedConnection[_Call], asyncio.BufferedProtocol):
             call.future.set_result(outcome)
 
     def _flush(self) -> None:
-        if self._unsent and self._transport:
+        if self._unsent and self._transport and not self._transport.is_closing():
             frames, self._unsent = self._unsent, []
             self._transport.write(b"".join(frames))
 

@@ -170,7 +170,7 @@ class SyncSharedConnection(SharedConnection[SharedCall]):
             raise
 
     def _finish(self, call: SharedCall, outcome: Outcome) -> None:
-        call.outcome = outcome
+        call.outcome = call.outcome or outcome
         if call.wakeup:
             call.wakeup.notify()
 

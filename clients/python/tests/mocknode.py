@@ -21,8 +21,13 @@ class Received:
     headers: dict[str, str]
     body: bytes
     connection: int
-    is_shared: bool
+    number: int
+    """That of the call on a shared connection, and otherwise 0."""
     writer: asyncio.StreamWriter
+
+    @property
+    def is_shared(self) -> bool:
+        return self.number > 0
 
     @property
     def key(self) -> str:
@@ -99,7 +104,7 @@ class MockNode:
 
         def answer(head: bytes, body: bytes, number: int) -> Coroutine[Any, Any, None]:
             method, target, _ = head.decode(errors="surrogateescape").split(" ", 2)
-            return self._answer(Received(method, target, _parse_headers(head), body, connection, number > 0, writer), number)
+            return self._answer(Received(method, target, _parse_headers(head), body, connection, number, writer))
 
         with contextlib.suppress(OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
             while (head := await reader.readuntil(b"\r\n\r\n")) != GREETING:
@@ -117,7 +122,7 @@ class MockNode:
         self.open.remove(connection)
         self._notify()
 
-    async def _answer(self, request: Received, number: int) -> None:
+    async def _answer(self, request: Received) -> None:
         self.received.append(request)
         self._notify()
         if self.is_paused or request.key.startswith("held"):
@@ -127,7 +132,7 @@ class MockNode:
         else:
             response = format_response(request.key.encode()) if request.method == "GET" else format_response(b"", status=204)
         if not request.writer.is_closing():
-            request.writer.write(format_frame(number, response) if number else response)
+            request.writer.write(format_frame(request.number, response) if request.is_shared else response)
 
 
 def _parse_headers(head: bytes) -> dict[str, str]:

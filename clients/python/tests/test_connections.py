@@ -14,6 +14,7 @@ import subprocess
 import tempfile
 import threading
 import time
+import traceback
 import unittest
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -196,6 +197,18 @@ class NodeTest(unittest.TestCase):
 
         self.for_each_route(check)
 
+    def test_truncated_response_is_an_error(self) -> None:
+        async def truncate(request: Received) -> bytes:
+            response = format_response(bytes(1000))
+            request.writer.write((format_frame(request.number, response) if request.is_shared else response)[:-1])
+            return await disconnect(request)
+
+        def check() -> None:
+            self.node.reactions["k"] = truncate
+            self.assertRaisesRegex(StarlingError, "unreachable", self.read, "k")
+
+        self.for_each_route(check)
+
     def test_write_that_cannot_connect_is_not_applied(self) -> None:
         unused = self.enterContext(socket.socket())
         unused.bind(("127.0.0.1", 0))
@@ -248,6 +261,21 @@ class NodeTest(unittest.TestCase):
             self.connect()
             self.read("k")
             self.assertEqual(self.node.received[-1].target, "/v1/kv/b/k")
+
+    def test_refused_tunnel_applies_nothing_and_its_error_has_no_password(self) -> None:
+        self.node.reactions["db.invalid:443"] = respond_with(format_response(b"", status=407))
+        with mock.patch.dict(os.environ, {"https_proxy": self.node.url.replace("//", "//ann:secret@")}, clear=True):
+            self.connect("https://db.invalid")
+        with self.assertRaisesRegex(StarlingError, "unreachable.*407.*not_applied") as caught:
+            self.put("k", write_id="id")
+        self.assertNotIn("secret", "".join(traceback.format_exception(caught.exception)))
+        [request] = self.node.received
+        self.assertEqual((request.method, request.headers["proxy-authorization"]), ("CONNECT", "Basic YW5uOnNlY3JldA=="))
+
+    def test_no_proxy_and_unsupported_proxy(self) -> None:
+        with mock.patch.dict(os.environ, {"all_proxy": "socks5://127.0.0.1:1", "no_proxy": ".direct.invalid"}, clear=True):
+            self.connect("http://db.direct.invalid")
+            self.assertRaisesRegex(ValueError, "NO_PROXY", self.connect, "http://db.invalid")
 
     def test_endpoint_with_a_path_shares_no_connection(self) -> None:
         self.connect(self.node.url + "/db")
