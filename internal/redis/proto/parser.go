@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"math"
-	"slices"
 	"strconv"
 )
 
@@ -52,7 +51,7 @@ func (e protocolError) Error() string { return "Protocol error: " + string(e) }
 
 // Next continues parsing b at p.Pos, and returns true when a command is complete. The command's arguments are
 // then in p.Spans, unless p.Rejection is set. The caller must call [Parser.StartCommand] before it parses the
-// next command.
+// next command. Next decodes an inline command in place, so it may change the bytes that it has parsed.
 func (p *Parser) Next(b []byte) (bool, error) {
 	for p.ArgsLeft == 0 {
 		if ok, err := p.readCommandHeader(b); !ok || err != nil {
@@ -210,52 +209,4 @@ func parseLength(b []byte) (int, bool) {
 	}
 	n, err := strconv.ParseInt(string(b), 10, 32) // the conversion to string does not allocate
 	return int(n), err == nil
-}
-
-// readInlineCommand reads a command in the form that people type: a line of arguments that are separated by
-// blanks and may be quoted.
-func (p *Parser) readInlineCommand(b []byte) (bool, error) {
-	start := p.Pos
-	line, ok, err := p.readLine(b)
-	if !ok || err != nil {
-		return false, err
-	}
-	for i := 0; i < len(line); i++ {
-		stop := " \t"
-		if line[i] == '"' || line[i] == '\'' {
-			i, stop = i+1, string(line[i])
-		}
-		end := bytes.IndexAny(line[i:], stop)
-		if end < 0 && len(stop) == 1 {
-			return false, protocolError("unbalanced quotes in request")
-		}
-		if end < 0 {
-			end = len(line) - i
-		}
-		if end > 0 || len(stop) == 1 {
-			p.Spans = append(p.Spans, Span{start + i, start + i + end})
-		}
-		i += end
-	}
-	if isHTTP(b, p.Spans) {
-		return false, protocolError("this port speaks the Redis protocol, not HTTP: use the node's HTTP port")
-	}
-	return true, nil
-}
-
-// httpMethods lists the methods that begin an HTTP request.
-var httpMethods = []string{"CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PRI", "PUT", "TRACE"}
-
-// isHTTP reports whether the given words of b are the request line or the Host header of an HTTP request. Any web
-// page can make a browser send such a request to this machine, and the lines of its body must not run as commands.
-func isHTTP(b []byte, words []Span) bool {
-	if len(words) == 0 {
-		return false
-	}
-	getWord := func(i int) []byte { return b[words[i].From:words[i].To] }
-	name := getWord(0)
-	if bytes.EqualFold(name, []byte("POST")) || bytes.EqualFold(name[:min(len(name), len("Host:"))], []byte("Host:")) {
-		return true
-	}
-	return len(words) == 3 && bytes.HasPrefix(getWord(2), []byte("HTTP/")) && slices.Contains(httpMethods, string(name))
 }
