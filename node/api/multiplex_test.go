@@ -390,6 +390,14 @@ func TestIdleSharedConnectionIsClosed(t *testing.T) {
 	_ = c.Close()
 }
 
+func TestUnfinishedFrameEndsTheConnection(t *testing.T) {
+	n, _ := startNamedValues(t, withLimits(httpd.Limits{Grace: 50 * time.Millisecond, MinRate: 100 << 20}))
+	c := n.dial().greet()
+	c.send(formatFrame(1, formatPut("/kv/b/k", strings.Repeat("v", 30000)))[:20000])
+	c.expectFrame(1, 0)
+	c.expectClosed()
+}
+
 // The client sends requests for large values as fast as it can, and reads no response.
 func TestSharedConnectionWithoutReaderIsBounded(t *testing.T) {
 	n, _ := startNamedValues(t, withLimits(httpd.Limits{Grace: 300 * time.Millisecond, MinRate: 100 << 20}))

@@ -128,7 +128,12 @@ func (m *multiplexer) readCall() (*call, error) {
 		return nil, errBadFrame
 	}
 	_, _ = in.Discard(frameHeadBytes)
-	if !m.openCall() {
+	isOpen := m.openCall()
+	if in.Buffered() < int(length) { // an open call keeps the connection from being closed as idle
+		_ = m.conn.SetReadDeadline(time.Now().Add(m.conn.server.limits.TransferTime(int(length))))
+		defer m.conn.SetReadDeadline(time.Time{}) //nolint:errcheck // the next read reports a broken connection
+	}
+	if !isOpen {
 		m.queueFrame(number, nil, backlog{})
 		m.flushLater()
 		_, err := in.Discard(int(length))
