@@ -21,6 +21,7 @@ from ._shared import GREETING, READ_SIZE, Outcome, SharedConnection
 
 _FLUSH_INTERVAL = 0.002  # How often a frame is continued while the socket's buffer is full.
 _MAX_FORK_DELAY = 1
+_FRESH_TIME = 0.002  # This soon after a response, a check whether the node has closed the connection is not worth its system call.
 _WOULD_BLOCK = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 _openers: set[threading.Thread] = set()
@@ -54,6 +55,7 @@ class SyncSharedConnection(SharedConnection[SharedCall]):
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
         self._reader: SharedCall | None = None
+        self._fresh_until = 0.0
         self._unsent = b""  # The rest of a frame that did not fit into the socket's buffer.
         thread = threading.Thread(target=self._open, args=[address, tls], name="starling_kv", daemon=True)
         _openers.add(thread)
@@ -65,9 +67,10 @@ class SyncSharedConnection(SharedConnection[SharedCall]):
 
     def start(self, request: Request) -> SharedCall | None:
         """Send a call, or return None if it needs an ordinary connection."""
-        call = SharedCall(self, time.monotonic() + request.limit)
+        now = time.monotonic()
+        call = SharedCall(self, now + request.limit)
         with self._lock:
-            if not self._reader:
+            if not self._reader and now >= self._fresh_until:
                 self._transfer(should_read=True)  # The node may have closed the connection while nobody was reading.
             if self._unsent or not (frame := self._add_call(request, call)):
                 self._close_if_drained()
@@ -159,6 +162,7 @@ class SyncSharedConnection(SharedConnection[SharedCall]):
                     self._unsent = self._unsent[self._socket.send(self._unsent) :]
             elif data := self._socket.recv(READ_SIZE):
                 self._receive(data)
+                self._fresh_until = time.monotonic() + _FRESH_TIME
             else:
                 self._disconnect("the node has closed the connection")
         except _WOULD_BLOCK:

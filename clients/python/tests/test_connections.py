@@ -384,7 +384,8 @@ class SyncTest(NodeTest):
             self.node.wait_until(lambda: last.connection not in self.node.open)
             self.put("k")
 
-        self.for_each_route(check)
+        with mock.patch("starling_kv._shared_sync._FRESH_TIME", 0):
+            self.for_each_route(check)
 
 
 class AsyncTest(NodeTest):
