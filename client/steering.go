@@ -187,10 +187,13 @@ type result struct {
 }
 
 // isConclusive reports whether the request's other attempt no longer matters. The refusal of a write decides nothing, because that
-// attempt may still be applied.
+// attempt may still be applied, unless the refusal is final.
 func (r result) isConclusive(req *request) bool {
 	if r.err == nil {
 		return req.encodeBody == nil || !refusesAnyWrite(r.res)
+	}
+	if nodeErr := kvError(r.err); nodeErr != nil && nodeErr.Final {
+		return true
 	}
 	isRefused := r.res.status >= http.StatusBadRequest && r.res.status < http.StatusInternalServerError
 	return !req.isWrite() && isRefused && r.res.status != http.StatusTooManyRequests

@@ -228,6 +228,23 @@ func TestOverlappingAttemptsAtAWrite(t *testing.T) {
 	}
 }
 
+func TestFinalRefusalEndsTheWaitForASilentNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, g := newWarmClient(t, Config{})
+		g.change(func(r *http.Request) (time.Duration, step) {
+			if r.URL.Host == "a" {
+				return forever, step{}
+			}
+			return 0, step{status: 412, body: `{"code":"precondition","outcome":"not_applied","final":true}`}
+		})
+		begun := time.Now()
+		err := putKey(t.Context(), c)
+		if took := time.Since(begun); CodeOf(err) != kv.CodePrecondition || OutcomeOf(err) != kv.NotApplied || took > 2*time.Second {
+			t.Errorf("the write returned %v after %v", err, took)
+		}
+	})
+}
+
 func TestBatchWaitsForItsFirstAttemptIfABusyKeyRefusesTheRetry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, g := newWarmClient(t, Config{})

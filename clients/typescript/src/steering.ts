@@ -174,11 +174,11 @@ export class Steering {
       isOvertaken = await this.#awaitSilence(first, history, () => this.#claimRetry(monitor, latency, history, traits));
       if (!isOvertaken) return await first;
       const rest = retry(scope, monitor.quietTime < latency.retryDelay);
-      // The refusal of a write decides nothing, because the other attempt may still be applied.
-      const endsRead = (error: StarlingError) => Boolean(isRead) && isConclusive(error);
-      const endsRequest = (error: StarlingError) => endsRead(error) || (Boolean(hasFallback) && error.code === "precondition");
+      // The refusal of a write decides nothing, because the other attempt may still be applied, unless the refusal is final.
+      const endsBoth = (error: StarlingError) => error.final === true || (Boolean(isRead) && isConclusive(error));
+      const endsRequest = (error: StarlingError) => endsBoth(error) || (Boolean(hasFallback) && error.code === "precondition");
       return await Promise.race([
-        first.catch((error: StarlingError) => (endsRead(error) ? first : rest)),
+        first.catch((error: StarlingError) => (endsBoth(error) ? first : rest)),
         rest.then((reply) => !reply.refusesWrite, endsRequest).then((isFinal) => (isFinal ? rest : first.catch(() => rest))),
       ]);
     } finally {

@@ -306,6 +306,12 @@ test("a write whose retry is refused gets no new ID, although attempts are left"
   await assert.rejects(c.run(c.bucket.counter("k").add(1)), { code: "write_id_expired", outcome: "unknown", attempts: 2 });
 });
 
+test("a final refusal ends the wait for a silent node", async (t) => {
+  const refusal = () => Response.json({ code: "precondition", message: "", outcome: "not_applied", final: true }, { status: 412 });
+  const put = async (client: Client) => (await client.bucket("b").put("k", "v", { ifMatch: '"1"' })).context;
+  assert.equal(await playAttempts(t, 8, [hang, refusal], put), "not_applied at 1000 after a1 b");
+});
+
 test("an abort ends both attempts", async (t) => {
   const c = startCluster(t);
   await c.warmUp();
