@@ -35,7 +35,7 @@ func TestTraceFlag(t *testing.T) {
 	for _, tt := range []struct {
 		line             string
 		attempts, status int
-	}{{"get carts/bob", 1, 404}, {"put carts/bob tea", 2, 204}, {"get carts/bob", 1, 200}, {"delete carts/bob", 1, 204}} {
+	}{{"get carts/bob", 1, 404}, {"put carts/bob tea --r all", 2, 204}, {"get carts/bob", 1, 200}, {"delete carts/bob", 1, 204}} {
 		r := starling(t, "", strings.Fields(tt.line+" --trace -o json")...)
 		var got datacmd.GetResult
 		err := json.Unmarshal([]byte(r.out), &got)
