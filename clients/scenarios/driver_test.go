@@ -17,6 +17,8 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/starling-kv/starling/client"
 )
 
@@ -55,6 +57,7 @@ type step struct {
 	Meta, Fields     map[string]string
 	Scores           map[string]float64
 	Requests         []step
+	Lanes            [][][2]json.RawMessage
 	Options          struct {
 		client.Write
 
@@ -106,6 +109,11 @@ func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object
 	case "connect":
 		d.skew.Store(s.Skew)
 		return object{}, d.connect(s)
+	case "token":
+		d.client.SetToken(s.Token)
+		return object{}, nil
+	case "together":
+		return d.runLanes(ctx, s.Lanes)
 	case "session":
 		return d.useSession(s), nil
 	case "derive":
@@ -143,6 +151,25 @@ func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object
 		return useSortedSet(ctx, s, d.client.ZSet(key))
 	}
 	return d.useValue(ctx, s, key)
+}
+
+// runLanes runs lists of operations concurrently.
+func (d *goDriver) runLanes(ctx context.Context, lanes [][][2]json.RawMessage) (object, error) {
+	results := make([][]json.RawMessage, len(lanes))
+	var running errgroup.Group
+	for i, lane := range lanes {
+		running.Go(func() error {
+			for _, call := range lane {
+				result, err := d.run(ctx, strings.Trim(string(call[0]), `"`), string(call[1]))
+				if err != nil {
+					return err
+				}
+				results[i] = append(results[i], json.RawMessage(result))
+			}
+			return nil
+		})
+	}
+	return object{"results": results}, running.Wait()
 }
 
 func (d *goDriver) connect(s *step) (err error) {

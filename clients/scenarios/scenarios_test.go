@@ -7,6 +7,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net/http"
 	"os"
 	"os/exec"
@@ -26,6 +27,14 @@ var installed = os.Getenv("STARLING_CLIENTS")
 
 var python = filepath.Join(installed, "venv", "bin", "python")
 
+// driverCommands start the driver of each client. The one for Go runs in this process.
+var driverCommands = map[string][]string{
+	"go":           nil,
+	"python":       {python, "../python/tests/driver.py", "sync"},
+	"python-async": {python, "../python/tests/driver.py", "async"},
+	"typescript":   {"node", "../typescript/build/test/driver.js"},
+}
+
 func TestMain(m *testing.M) { os.Exit(clustertest.Main(m, "../..")) }
 
 type object = map[string]any
@@ -39,7 +48,7 @@ func TestClients(t *testing.T) {
 	}
 	cluster := clustertest.New(t, 3, 3)
 	nodes := cluster.StartFounders("--partitions=16", "--durability=async")
-	isPrevious := strings.Contains(mustSend(t, http.MethodGet, nodes[0].Listen, "/v1/cluster", ""), `"oldest_release":"0.8"`)
+	isPrevious := runsPreviousRelease(t, nodes[0].Listen)
 	t.Run("cart/python", func(t *testing.T) { checkCart(t, nodes[0].Listen, "python", python, "cart.py") })
 	t.Run("cart/typescript", func(t *testing.T) { checkCart(t, nodes[0].Listen, "typescript", "node", "cart.mjs") })
 	mustSend(t, http.MethodPut, nodes[0].Listen, "/v1/buckets/group~one", `{"home": true}`)
@@ -57,14 +66,9 @@ func TestClients(t *testing.T) {
 	// The clients run concurrently, because they all have to see the same node die.
 	var running, beforeKill sync.WaitGroup
 	kill := sync.OnceFunc(func() { beforeKill.Wait(); nodes[0].Kill() })
-	commands := map[string][]string{
-		"go":               nil,
-		"go-nginx":         nil,
-		"python":           {python, "../python/tests/driver.py", "sync"},
-		"python-async":     {python, "../python/tests/driver.py", "async"},
-		"python-nginx":     {python, "../python/tests/driver.py", "sync"},
-		"typescript":       {"node", "../typescript/build/test/driver.js"},
-		"typescript-nginx": {"node", "../typescript/build/test/driver.js"},
+	commands := maps.Clone(driverCommands)
+	for _, name := range []string{"go", "python", "typescript"} {
+		commands[name+"-nginx"] = commands[name]
 	}
 	beforeKill.Add(len(commands))
 	for name, command := range commands {
@@ -92,6 +96,11 @@ func TestClients(t *testing.T) {
 		})
 	}
 	running.Wait()
+}
+
+func runsPreviousRelease(t *testing.T, node string) bool {
+	t.Helper()
+	return strings.Contains(mustSend(t, http.MethodGet, node, "/v1/cluster", ""), `"oldest_release":"0.8"`)
 }
 
 // insertNginx puts nginx in front of the nodes that survive. A write to the dead node must still be refused a connection, and

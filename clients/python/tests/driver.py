@@ -1,12 +1,14 @@
 """Performs the operations of clients/scenarios/scenarios.txt. The arguments are "sync" or "async", and the default bucket."""
 
 import asyncio
+import copy
 import json
 import re
 import signal
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from typing import Any, NoReturn
 
@@ -31,6 +33,7 @@ class Driver:
         self.client: Any = None
         self.store: Any = None  # The client, or its current session.
         self.events: Any = None
+        self.token = ""  # The current token of a renewable client.
         self.deadline: int | None = None  # The current step's limit in seconds.
 
     def finish(self, result: Any) -> Any:
@@ -47,13 +50,41 @@ class Driver:
         if self.deadline and not self.is_async:
             signal.alarm(self.deadline)
         try:
-            return describe(self.perform(op, step))
+            return self.run_lanes(step["lanes"]) if op == "together" else describe(self.perform(op, step))
         except StarlingError as error:
             return describe(error)
         except (Interrupt, TimeoutError):
             return {"error": "canceled"}
         finally:
             signal.alarm(0)
+
+    def run_lanes(self, lanes: list[list[tuple[str, Step]]]) -> Step:
+        """Run lists of operations concurrently, as tasks or threads."""
+        starter = copy.copy(self)
+        starter.is_async = False  # It returns the coroutines of an asynchronous client, instead of running them.
+
+        def call(op: str, step: Step) -> Step:
+            try:
+                return describe(self.perform(op, step))
+            except StarlingError as error:
+                return describe(error)
+
+        async def call_async(op: str, step: Step) -> Step:
+            try:
+                return describe(await starter.perform(op, step))
+            except StarlingError as error:
+                return describe(error)
+
+        async def run_lane(lane: list[tuple[str, Step]]) -> list[Step]:
+            return [await call_async(*each) for each in lane]
+
+        async def run_tasks() -> list[list[Step]]:
+            return await asyncio.gather(*map(run_lane, lanes))
+
+        if self.is_async:
+            return {"results": self.finish(run_tasks())}
+        with ThreadPoolExecutor(len(lanes)) as threads:
+            return {"results": list(threads.map(lambda lane: [call(*each) for each in lane], lanes))}
 
     def perform(self, op: str, step: Step) -> Any:
         if op in ("connect", "jump"):
@@ -62,10 +93,15 @@ class Driver:
             if op == "jump":
                 return None
             settings: Step = {"discovery": False, **step}
+            if settings.pop("renewable", False):
+                self.token, settings["token"] = step["token"], lambda: self.token
             self.store = self.client = (AsyncClient if self.is_async else Client)(**settings)
             return None
         bucket, key, options = self.store.bucket(step.get("bucket", self.bucket)), step.get("key"), convert_options(step)
         match op.split("."):
+            case ["token"]:
+                self.token = step["token"]
+                return None
             case ["session"]:
                 self.store = self.client.session(**step)
                 return None

@@ -20,11 +20,14 @@ type Step = Record<"op" | "bucket" | "key" | "value" | "rival" | "item" | "prefi
   fields: Record<string, string>;
   scores: Record<string, number>;
   requests: Step[];
+  lanes: [string, Step][][];
+  renewable?: boolean;
   options?: object;
 };
 
 let client: Client;
 let skew = 0;
+let currentToken = ""; // of a renewable client
 let session: Session | undefined;
 let events: AsyncGenerator<WatchEvent>;
 
@@ -32,7 +35,8 @@ async function perform(op: string, step: Step): Promise<object> {
   if (op === "connect" || op === "jump") skew = step.skew ?? 0;
   if (op === "jump") return {};
   if (op === "connect") {
-    const settings = { ...step, skew: undefined };
+    currentToken = step.token;
+    const settings = { ...step, skew: undefined, renewable: undefined, token: step.renewable ? () => currentToken : step.token };
     client = new Client(step.endpoints, { discovery: false, now: () => Date.now() + 1000 * skew, ...settings });
     session = undefined;
     return {};
@@ -41,6 +45,10 @@ async function perform(op: string, step: Step): Promise<object> {
   const bucket = (session ?? client).bucket(step.bucket ?? process.argv[2]);
   const ttl = step.ttl && step.ttl * 1000;
   switch (op) {
+    case "token":
+      currentToken = step.token;
+      return {};
+    case "together": return { results: await Promise.all(step.lanes.map(runLane)) };
     case "session":
       session = client.session(step.token);
       return {};
@@ -88,6 +96,12 @@ async function perform(op: string, step: Step): Promise<object> {
     }
     default: return { result: await useDataType(op, bucket, step) };
   }
+}
+
+async function runLane(lane: [string, Step][]): Promise<object[]> {
+  const results = [];
+  for (const [op, step] of lane) results.push(await perform(op, step).catch(describeError));
+  return results;
 }
 
 async function useDataType(op: string, bucket: Bucket, step: Step): Promise<unknown> {
