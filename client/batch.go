@@ -163,7 +163,7 @@ func (c *Client) sendBatch(ctx context.Context, req request, requests []BatchReq
 	for i := range results {
 		results[i] = body.Answers[i].toResult(&requests[i], res.inDoubt)
 		if results[i].Err != nil {
-			c.noteRefusedID(&req, res.writeID, results[i].Err)
+			c.noteRefusedID(res.writeID, res.isFirstAttempt, results[i].Err)
 		}
 	}
 	return results, nil

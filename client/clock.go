@@ -50,13 +50,13 @@ func setWriteID(r *request, id kv.WriteID) (err error) {
 	return err
 }
 
-// noteRefusedID reports whether err refuses an ID that the client has generated. Only a first attempt casts doubt on the clock,
-// because a busy key also refuses retries whose time is right.
-func (c *Client) noteRefusedID(req *request, id kv.WriteID, err error) bool {
-	if !req.sendAttempt || CodeOf(err) != kv.CodeWriteIDExpired {
+// noteRefusedID reports whether err refuses the write ID. Only a first attempt, whose ID the client has generated, casts doubt on the
+// clock, because a busy key also refuses retries whose time is right.
+func (c *Client) noteRefusedID(id kv.WriteID, isFirstAttempt bool, err error) bool {
+	if CodeOf(err) != kv.CodeWriteIDExpired {
 		return false
 	}
-	if req.isFirstAttempt() {
+	if isFirstAttempt {
 		c.clock.NoteRefusal(id.Issued())
 	}
 	return true

@@ -291,12 +291,14 @@ func TestIdleConnectionCloses(t *testing.T) {
 func TestBrokenConnectionLeavesOutcomeUnknown(t *testing.T) {
 	const applied = "HTTP/1.1 204 No Content\r\n\r\n"
 	for name, fail := range map[string]func(n *frameNode, number uint32){
-		"closed":          func(n *frameNode, _ uint32) { _ = n.conn.Close() },
-		"another number":  func(n *frameNode, number uint32) { n.send(number+1, applied) },
-		"too long":        func(n *frameNode, number uint32) { n.send(number, applied+strings.Repeat("x", maxMessageBytes)) },
-		"no end of head":  func(n *frameNode, number uint32) { n.send(number, "HTTP/1.1 204 No Content\r\n") },
-		"not HTTP":        func(n *frameNode, number uint32) { n.send(number, "hello\r\n\r\n") },
-		"a wrong length":  func(n *frameNode, number uint32) { n.send(number, "HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\nx") },
+		"closed":         func(n *frameNode, _ uint32) { _ = n.conn.Close() },
+		"another number": func(n *frameNode, number uint32) { n.send(number+1, applied) },
+		"too long":       func(n *frameNode, number uint32) { n.send(number, applied+strings.Repeat("x", maxMessageBytes)) },
+		"no end of head": func(n *frameNode, number uint32) { n.send(number, "HTTP/1.1 204 No Content\r\n") },
+		"not HTTP":       func(n *frameNode, number uint32) { n.send(number, "hello\r\n\r\n") },
+		"a wrong length": func(n *frameNode, number uint32) {
+			n.send(number, "HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\nx")
+		},
 		"a missing frame": func(n *frameNode, _ uint32) { n.send(0, "") },
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -148,10 +148,11 @@ func (c *Client) makeAttempts(ctx context.Context, req *request, run *attemptLog
 		}
 		if err == nil {
 			res.inDoubt, res.writeID = res.inDoubt || run.sumOutcome() == kv.Unknown, req.writeID
+			res.isFirstAttempt = req.isFirstAttempt()
 			return res, nil
 		}
 		run.recordFailure(req, e, res.status, err, c.cfg.Now())
-		if c.noteRefusedID(req, req.writeID, err) && run.sumOutcome() == kv.NotApplied {
+		if req.sendAttempt && c.noteRefusedID(req.writeID, req.isFirstAttempt(), err) && run.sumOutcome() == kv.NotApplied {
 			run.needsNewID = true
 		}
 		mayRetry := run.needsNewID || (isRetryable(req.isWrite(), res.status, err) && !run.allowsFallback(req))

@@ -35,9 +35,10 @@ type response struct {
 	length int64 // the declared Content-Length, or -1 if there was none
 	body   []byte
 	// inDoubt says that an earlier attempt at the request may have been applied.
-	inDoubt bool
-	writeID kv.WriteID // the ID of the successful attempt
-	refusal *kv.Error  // set if the client itself has refused to send the request
+	inDoubt        bool
+	writeID        kv.WriteID // the ID of the successful attempt
+	isFirstAttempt bool       // whether the successful attempt told the node that it repeats nothing
+	refusal        *kv.Error  // set if the client itself has refused to send the request
 }
 
 // singlePass selects the rules of [json.Unmarshal], without its separate pass over the input to check the syntax.

@@ -56,6 +56,24 @@ func TestBatchRepeatsWritesWithRefusedIDsAsFirstAttempts(t *testing.T) {
 	})
 }
 
+func TestRefusedIDInABatchCorrectsTheClock(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		misdated := func(s step) step {
+			s.header = "Date: " + time.Now().Add(-time.Hour).UTC().Format(http.TimeFormat)
+			return s
+		}
+		tr := &transport{steps: []step{misdated(step{status: 200}), misdated(respondToBatch(answerExpired))}}
+		c := newTestClient(t, Config{Transport: tr, Attempts: 1}, "http://a")
+		if err := getKey(t.Context(), c); err != nil || time.Since(c.clock.Now()) < time.Hour/2 {
+			t.Fatalf("the client does not follow the endpoint's time: %v", err)
+		}
+		_, err := c.Batch(t.Context(), []BatchRequest{{Op: BatchPut, Key: key}}, Batch{})
+		if lag := time.Since(c.clock.Now()); err != nil || lag != 0 {
+			t.Errorf("the clock is still %v behind: %v", lag, err)
+		}
+	})
+}
+
 func TestAttemptsOfAWriteSendOneSessionToken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, tr := newScriptedClient(t, step{status: 504, header: headerSession + ": s2"}, step{status: 204})
