@@ -10,7 +10,7 @@ import (
 
 // header holds the fields of a request or response, under their canonical names. For so few fields, a list costs much less than
 // an [http.Header].
-type header []field
+type header []field //nolint:recvcheck // only the methods that change the length need a pointer
 
 type field struct{ name, value string }
 

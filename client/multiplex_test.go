@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -146,13 +147,12 @@ func expectOrdinary(t *testing.T, c *Client, g *grayCluster, call func(context.C
 func TestResponsesReachTheirCallersInAnyOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, n, _ := newSharingClient(t, Config{})
-		var calls []<-chan error
-		for i := range 100 {
-			calls = append(calls, startGet(t.Context(), c, fmt.Sprint(i)))
+		calls, requests := make([]<-chan error, 100), make([]framedRequest, 100)
+		for i := range calls {
+			calls[i] = startGet(t.Context(), c, strconv.Itoa(i))
 		}
-		var requests []framedRequest
-		for range calls {
-			requests = append(requests, <-n.requests)
+		for i := range requests {
+			requests[i] = <-n.requests
 		}
 		for _, r := range slices.Backward(requests) {
 			n.echo(r)
@@ -176,9 +176,11 @@ func TestSharedCallCarriesAllFields(t *testing.T) {
 		r := <-n.requests
 		n.send(r.number, "HTTP/1.1 204 No Content\r\nEtag: \"e\"\r\nx-starling-session: s2\r\nX-Starling-Siblings: 2\r\n\r\n")
 		mustSucceed(t, done)
-		got := []string{r.Method, r.Host, r.RequestURI, r.body, session.Token(), written.ETag, fmt.Sprint(written.Siblings)}
-		for _, name := range []string{"Authorization", "Content-Type", headerMeta + "Author", headerSession, headerAttempt, headerWriteID} {
-			got = append(got, r.Header.Get(name))
+		h := r.Header
+		got := []string{
+			r.Method, r.Host, r.RequestURI, r.body, session.Token(), written.ETag, strconv.Itoa(written.Siblings),
+			h.Get("Authorization"), h.Get("Content-Type"), h.Get(headerMeta + "Author"), h.Get(headerSession), h.Get(headerAttempt),
+			h.Get(headerWriteID),
 		}
 		want := []string{
 			"PUT", "a", "/v1/kv/b/a%20b%3F?overwrite=read&ttl=1h0m0s", "a\r\n\r\nb", "s2", `"e"`, "2",

@@ -12,7 +12,7 @@ import (
 
 // describeRequests returns the methods of the requests since the last call, and marks those with overwrite=read.
 func (tr *transport) describeRequests() string {
-	var methods []string
+	methods := make([]string, 0, len(tr.requests))
 	for _, r := range tr.requests {
 		if methods = append(methods, r.method); strings.Contains(r.query, "overwrite=read") {
 			methods[len(methods)-1] += "+read"

@@ -204,10 +204,11 @@ func (r result) isConclusive(req *request) bool {
 // Watching for silence takes contexts and a timer, so it begins only with [backup.arm]. A call on a shared connection puts that off until
 // it is late, and so most calls never need it.
 type backup struct {
+	*armedBackup // nil until the backup is armed
+
 	client *Client
 	req    *request    // the first attempt
 	run    *attemptLog // the attempts before that one
-	*armedBackup
 }
 
 type armedBackup struct {

@@ -5,6 +5,8 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
+	"strconv"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -105,6 +107,33 @@ func TestBuckets(t *testing.T) {
 	if _, err := c.DeleteBucket(t.Context(), "carts", true); err != nil {
 		t.Error(err)
 	}
+}
+
+// Concurrent calls share a connection, on which the node may read several keys together.
+func TestRefuseAppliesToConcurrentCalls(t *testing.T) {
+	c := clienttest.New(t)
+	c.Refuse(func(method string, key kv.Key) *kv.Error {
+		if method == http.MethodGet && key.Name == "0" {
+			return &kv.Error{Code: kv.CodeBadRequest}
+		}
+		return nil
+	})
+	var callers sync.WaitGroup
+	for i := range 16 {
+		callers.Go(func() {
+			key := client.Key{Bucket: "b", Name: strconv.Itoa(i)}
+			for round := range 30 {
+				want := key.Name + "." + strconv.Itoa(round)
+				_, putErr := c.Client.Put(t.Context(), key, client.Value{Data: []byte(want)}, client.Write{})
+				got, err := c.Client.GetOne(t.Context(), key, client.Read{})
+				if isRefused := client.CodeOf(err) == kv.CodeBadRequest; putErr != nil || isRefused != (i == 0) || i > 0 && string(got.Data) != want {
+					t.Errorf("read %q after writing %q: %v, %v", got.Data, want, putErr, err)
+					return
+				}
+			}
+		})
+	}
+	callers.Wait()
 }
 
 func TestRefuse(t *testing.T) {

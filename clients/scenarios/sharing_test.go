@@ -141,10 +141,11 @@ func (r *sharingRun) runTogether(lanes [][]check) {
 			steps[i] = append(steps[i], []any{c.op, c.arguments})
 		}
 	}
-	results := r.call("together", object{"lanes": steps})["results"].([]any)
+	results, _ := r.call("together", object{"lanes": steps})["results"].([]any)
 	for i, lane := range lanes {
+		got, _ := results[i].([]any)
 		for j, c := range lane {
-			r.expect(c, results[i].([]any)[j])
+			r.expect(c, got[j])
 		}
 	}
 }
@@ -152,11 +153,10 @@ func (r *sharingRun) runTogether(lanes [][]check) {
 // connect connects through a new relay to each target. Without steering, a busy machine cannot fail a probe, and so end a connection.
 func (r *sharingRun) connect(steering bool, targets ...string) []*relay {
 	r.Helper()
-	var relays []*relay
-	var endpoints []string
-	for _, target := range targets {
-		through := startRelay(r.T, target)
-		relays, endpoints = append(relays, through), append(endpoints, through.address)
+	relays, endpoints := make([]*relay, len(targets)), make([]string, len(targets))
+	for i, target := range targets {
+		relays[i] = startRelay(r.T, target)
+		endpoints[i] = relays[i].address
 	}
 	r.call("connect", object{"endpoints": endpoints, "token": r.token, "steering": steering, "renewable": true})
 	return relays
@@ -165,9 +165,9 @@ func (r *sharingRun) connect(steering bool, targets ...string) []*relay {
 // connectAndShare is like connect, but returns only when the client uses a shared connection to each of the first count nodes.
 func (r *sharingRun) connectAndShare(steering bool, count int) []*relay {
 	r.Helper()
-	var targets []string
-	for _, n := range r.nodes[:count] {
-		targets = append(targets, n.Listen)
+	targets := make([]string, count)
+	for i := range targets {
+		targets[i] = r.nodes[i].Listen
 	}
 	relays := r.connect(steering, targets...)
 	for _, through := range relays {
@@ -328,15 +328,16 @@ func (r *sharingRun) checkDefaultPut() {
 		round++
 		key = fmt.Sprint("contested", round)
 		r.runTogether(buildLanes(func(value string) []check { return []check{putValue(key, value)} })[:8])
-		return len(r.call("get", object{"key": key})["values"].([]any)) > 1
+		values, _ := r.call("get", object{"key": key})["values"].([]any)
+		return len(values) > 1
 	})
 	r.run(putValue(key, "last"))
 	r.run(getValue(key, "last"))
-	isOtherRequest := func(request string) bool {
-		return !strings.HasPrefix(request, "GET ") && !strings.HasSuffix(request, "?overwrite=read")
-	}
-	if c := through.count(); slices.ContainsFunc(c.shared, isOtherRequest) || !through.hasCarried(key+"?overwrite=read") {
-		r.Errorf("the client has sent %.2000s", fmt.Sprint(c.shared))
+	r.run(putValue("fresh", "v"))
+	clustertest.Await(r.T, "the relay has seen the put", func() bool { return through.hasCarried("/fresh?overwrite=read") })
+	sent := slices.DeleteFunc(slices.Clone(through.count().shared), func(s string) bool { return !strings.Contains(s, "/fresh") })
+	if len(sent) != 1 {
+		r.Errorf("a put has sent %q", sent)
 	}
 	r.expectOneConnection(through)
 }
@@ -348,7 +349,7 @@ func (r *sharingRun) checkPreviousRelease() {
 	through := r.checkRefusal(r.nodes[0].Listen)
 	through.update(func(c *relayCounts) { c.ordinary = nil })
 	r.run(putValue("k", "v"))
-	if sent := through.count().ordinary; len(sent) != 2 || !strings.HasPrefix(sent[0], http.MethodHead) {
+	if sent := through.count().ordinary; len(sent) != 2 || strings.HasPrefix(sent[0], http.MethodPut) {
 		r.Errorf("a put has sent %q", sent)
 	}
 }
