@@ -154,7 +154,7 @@ func showVersionVectors(t *tour, c tourCluster) {
 		exitCode: base.ExitSiblings, want: []string{`"milk,eggs"`, `"milk,tea"`, `has 2 values`},
 	})
 	t.await(c.via(nodes[2], "status --key %s", key), hasValue(nodes[0]), hasValue(nodes[1]), hasValue(nodes[2]))
-	t.sayf("The application merges them. put reads the key first, and sends back its version vector,\n" +
+	t.sayf("The application merges them. For put, the node first reads the key and its version vector,\n" +
 		"so the new value replaces both siblings.")
 	t.run(c.via(nodes[2], "put %s milk,eggs,tea", key))
 	t.await(c.via(nodes[0], "get %s", key), `^milk,eggs,tea$`)
