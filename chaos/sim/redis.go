@@ -20,6 +20,9 @@ import (
 	"github.com/starling-kv/starling/node/core"
 )
 
+// redisMaxValue is the setting max-value of the simulated nodes.
+const redisMaxValue = 1 << 20
+
 // redisPort runs the production Redis server for one simulated process, on in-memory connections. Ordinary
 // commands, pub/sub and EVAL work. Blocking commands and EVALSHA do not, because they need glue code that
 // package node does not export.
@@ -42,7 +45,7 @@ func newRedisPort(id kv.NodeID, w *core.World, o *core.Options) *redisPort {
 		clock: w.Clock, scripts: lua.NewCache(), hub: redis.NewHub(), waits: redis.NewWaits(id, w.Clock),
 		listener: &pipeListener{conns: make(chan net.Conn), closed: make(chan struct{})},
 	}
-	o.Runner, o.Scripts = redis.NewRunner(p.scripts, &p.waits.WaitQueues, w.Clock, w.Log), p.scripts
+	o.Runner, o.Scripts = redis.NewRunner(p.scripts, &p.waits.WaitQueues, w.Clock, redisMaxValue, w.Log), p.scripts
 	o.Hub = p.hub
 	return p
 }
@@ -61,7 +64,7 @@ func (p *redisPort) serve(core *core.Core, databases []string, defaults coordina
 		Settings: settings, Gate: noAuthentication, Audit: audit.New(zap.NewNop()), Hub: p.hub, Waits: p.waits, Clock: p.clock,
 		KV: coordinator.Sampler{Coordinator: core.Coordinator()}, Procedures: core.Coordinator(), Scripts: localScripts{cache: p.scripts},
 		Properties: coreBuckets{core}, Enter: func(fairshare.User) error { return nil }, Leave: func(fairshare.User) {},
-		MaxValue: 1 << 20, Log: zap.NewNop(),
+		MaxValue: redisMaxValue, Log: zap.NewNop(),
 		Messages: core.RedisMessages(), FollowKeys: core.FollowKeys,
 	})
 	p.serving.Go(func() { _ = p.server.Serve(p.listener) }) // the listener fails only when it is closed

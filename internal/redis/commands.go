@@ -54,9 +54,9 @@ func ModeCommands() []command.Family {
 }
 
 // NewRunner returns the executor for the commands and scripts that are forwarded to this node to run
-// atomically. It keeps compiled scripts in the given cache.
-func NewRunner(scripts *lua.Cache, lines *executor.WaitQueues, clock *kv.Clock, log *zap.Logger) *executor.Runner {
-	return executor.New(command.NewTable(commandFamilies()), scripts, lines, clock, log)
+// atomically. It keeps compiled scripts in the given cache. maxValue is the size limit of a value, in bytes.
+func NewRunner(scripts *lua.Cache, lines *executor.WaitQueues, clock *kv.Clock, maxValue int, log *zap.Logger) *executor.Runner {
+	return executor.New(command.NewTable(commandFamilies()), scripts, lines, clock, maxValue, log)
 }
 
 // These aliases give package node the types that it needs from package executor.

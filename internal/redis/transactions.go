@@ -13,6 +13,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
+// maxTransactionBytes limits the encoded commands of a transaction that is sent to the home of its keys.
+const maxTransactionBytes = 16 << 20
+
 var transactionCommands = []command.Spec{
 	{
 		Name: "discard", Arity: 1, Flags: command.Fast | command.NoScript | command.NoMulti, Run: onConnection(handleDiscard),
@@ -348,7 +351,7 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 		one.noteScript(script)
 		// Stop encoding once the transaction is too large to send. Continuing would needlessly copy a
 		// script's source for every EVALSHA.
-		if one.admitted = one.err == nil; one.admitted && size <= executor.MaxValueBytes {
+		if one.admitted = one.err == nil; one.admitted && size <= maxTransactionBytes {
 			args = append(args, executor.Procedure{RESP3: c.RESP3, Args: one.Args}.Encode())
 			size += len(args[len(args)-1])
 			c.noteScript(script)
@@ -361,7 +364,7 @@ func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
 		return nil
 	}
 	return c.withAdmission(func() error {
-		if size > executor.MaxValueBytes {
+		if size > maxTransactionBytes {
 			return errNotAtomic
 		}
 		if !c.HasHomes() {

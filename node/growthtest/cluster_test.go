@@ -41,6 +41,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
+// maxValue is the default of the setting max-value.
+const maxValue = 4 << 20
+
 // A deployment is a kind of cluster and bucket. Each has its own read and write paths.
 type deployment struct {
 	name        string
@@ -160,7 +163,7 @@ func (c *cluster) startNode(id kv.NodeID) {
 	c.check(err)
 	clock, scripts, hub := core.NewClock(time.Now), lua.NewCache(), redis.NewHub()
 	waits := redis.NewWaits(id, clock)
-	runner := redis.NewRunner(scripts, &waits.WaitQueues, clock, zap.NewNop())
+	runner := redis.NewRunner(scripts, &waits.WaitQueues, clock, maxValue, zap.NewNop())
 	n, err := core.Open(id, core.World{
 		Engine: meteredEngine{full, &c.extraWork}, Binder: &membershiptest.Disk{}, Now: time.Now, Clock: clock, Random: rand.Uint64,
 		OSBoot: "boot", Log: zap.NewNop(), Quit: func(error) {},
@@ -223,7 +226,7 @@ func (c *cluster) serve(m *member, hub *redis.Hub, waits *redis.Waits) {
 	redisServer := redis.New(redis.Options{
 		Settings: settings, Gate: gate, Audit: audit.New(log), Hub: hub, Messages: n.RedisMessages(), Waits: waits, Clock: n.Clock(),
 		KV: sampler, Procedures: n.Coordinator(), Scripts: n.RedisScripts(), Properties: n.BucketAdmin(),
-		Enter: httpServer.Enter, Leave: httpServer.Leave, MaxValue: 4 << 20, Log: log,
+		Enter: httpServer.Enter, Leave: httpServer.Leave, MaxValue: maxValue, Log: log,
 	})
 	c.redis, c.http = fasthttputil.NewInmemoryListener(), fasthttputil.NewInmemoryListener()
 	c.serving.Go(func() { _ = redisServer.Serve(c.redis) }) // the listeners fail only when they are closed

@@ -7,8 +7,8 @@ import (
 	"github.com/starling-kv/starling/internal/redis/proto"
 )
 
-// Lookup returns the table entry of the command. It returns an error if the command is unknown, or has the wrong
-// number of arguments.
+// Lookup returns the table entry of the command. It returns an error if the command is unknown, has the wrong
+// number of arguments, or would store one that is too large.
 func (c *Call) Lookup() (*Spec, error) {
 	cmd := c.Env.Table.Find(c.Args)
 	switch {
@@ -16,6 +16,9 @@ func (c *Call) Lookup() (*Spec, error) {
 		return nil, c.unknownCommandError()
 	case !cmd.AcceptsArgCount(len(c.Args)):
 		return nil, proto.WrongArity(c.fullName(cmd))
+	}
+	if err := c.checkArgumentSizes(cmd); err != nil {
+		return nil, err
 	}
 	return cmd, nil
 }

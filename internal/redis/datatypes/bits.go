@@ -112,7 +112,7 @@ func handleSetBit(c *command.Call) error {
 	if err != nil || bit != 0 && bit != 1 {
 		return proto.Errorf("bit is not an integer or out of range")
 	}
-	if err := checkValueSize(c, offset/8, 1); err != nil {
+	if err := c.CheckValueSize(offset/8, 1); err != nil {
 		return err
 	}
 	was := uint64(0)
@@ -371,7 +371,7 @@ func parseBitFieldOps(c *command.Call) (ops []bitFieldOp, err error) {
 			if command.Lower(c.Args[0]) == "bitfield_ro" {
 				return nil, proto.Errorf("BITFIELD_RO only supports the GET subcommand")
 			}
-			if err := checkValueSize(c, op.offset/8, op.width/8+1); err != nil {
+			if err := c.CheckValueSize(op.offset/8, (int(op.offset%8)+op.width+7)/8); err != nil {
 				return nil, err
 			}
 		}

@@ -139,8 +139,15 @@ func unwrapPayload(payload []byte) ([]byte, error) {
 func decodePayload(c *command.Call, payload []byte) (d dumpContents, err error) {
 	parts, err := unwrapPayload(payload)
 	for rd := wire.NewReader(parts); err == nil && rd.Len() > 0; err = c.Reserve(itemOverhead) {
-		if !d.addPart(kv.ItemKind(rd.Byte()), rd.String(len(parts)), rd.Bytes(len(parts))) || rd.Err() != nil {
+		kind, name, data := kv.ItemKind(rd.Byte()), rd.String(len(parts)), rd.Bytes(len(parts))
+		if !d.addPart(kind, name, data) || rd.Err() != nil {
 			return d, errBadParts
+		}
+		if kind == kv.ItemStream { // its data is a line of an export, which holds several values
+			continue
+		}
+		if err := c.CheckValueSize(0, max(len(name), len(data))); err != nil {
+			return d, err
 		}
 	}
 	return d, err

@@ -49,7 +49,7 @@ func readSketch(c *command.Call, count int) (union *hyperloglog.Sketch, first co
 
 func writeSketch(c *command.Call, sketch *hyperloglog.Sketch, old *coordinator.QueryResult) error {
 	value := sketch.Encode()
-	if err := checkValueSize(c, 0, len(value)); err != nil {
+	if err := c.CheckValueSize(0, len(value)); err != nil {
 		return err
 	}
 	return c.WriteKeepingExpiry(c.Key(1), value, old)

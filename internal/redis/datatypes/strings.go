@@ -355,7 +355,7 @@ func handleMSet(c *command.Call) error {
 func handleAppend(c *command.Call) error {
 	more := c.Args[2]
 	value, err := c.UpdateValue(c.Key(1), func(old []byte) ([]byte, error) {
-		return append(append([]byte{}, old...), more...), checkValueSize(c, int64(len(old)), len(more))
+		return append(append([]byte{}, old...), more...), c.CheckValueSize(int64(len(old)), len(more))
 	})
 	c.WriteInt(int64(len(value)))
 	return err
@@ -370,7 +370,7 @@ func handleSetRange(c *command.Call) error {
 		return proto.Errorf("offset is out of range")
 	}
 	part := c.Args[3]
-	if err := checkValueSize(c, offset, len(part)); err != nil {
+	if err := c.CheckValueSize(offset, len(part)); err != nil {
 		return err
 	}
 	if !c.InProcedure {
@@ -387,15 +387,6 @@ func handleSetRange(c *command.Call) error {
 	})
 	c.WriteInt(int64(len(value)))
 	return err
-}
-
-// checkValueSize returns an error if a value would exceed the size limit after growing. The argument before
-// is its current length, and added is the growth, both in bytes. Adding nothing is always allowed.
-func checkValueSize(c *command.Call, before int64, added int) error {
-	if added == 0 || before <= int64(c.Env.MaxValue-added) {
-		return nil
-	}
-	return proto.Errorf("string exceeds maximum allowed size: max-value is %d bytes", c.Env.MaxValue)
 }
 
 func handleGetRange(c *command.Call) error {

@@ -52,7 +52,7 @@ func (c QueueTransfer) ImportQueue(ctx context.Context, key kv.Key, line *export
 // never committed, so it stores nothing.
 func (QueueTransfer) BuildQueue(ctx context.Context, key kv.Key, clock *kv.Clock, lines []*exportfile.Line) ([]kv.Op, error) {
 	e := &execution{
-		Runner: &Runner{env: &command.Env{MaxValue: MaxValueBytes, Clock: clock}},
+		Runner: &Runner{env: &command.Env{Clock: clock}},
 		now:    clock.Now(), bucket: key.Bucket, buffer: txn.New(missingKey{}, key, clock),
 	}
 	for _, line := range lines {

@@ -33,14 +33,11 @@ type Runner struct {
 
 var _ coordinator.Runner = (*Runner)(nil)
 
-// MaxValueBytes limits the size of a value that a forwarded command or script creates. The value size limit
-// configured on the forwarding node does not apply.
-const MaxValueBytes = 16 << 20
-
-// New returns a Runner for the commands in table. It keeps compiled scripts in the given cache.
-func New(commands *command.Table, scripts *lua.Cache, lines *WaitQueues, clock *kv.Clock, log *zap.Logger) *Runner {
+// New returns a Runner for the commands in table. It keeps compiled scripts in the given cache. maxValue is the size
+// limit of a value, in bytes.
+func New(commands *command.Table, scripts *lua.Cache, lines *WaitQueues, clock *kv.Clock, maxValue int, log *zap.Logger) *Runner {
 	return &Runner{
-		env:     &command.Env{Table: commands, MaxValue: MaxValueBytes, Clock: clock, Log: log},
+		env:     &command.Env{Table: commands, MaxValue: maxValue, Clock: clock, Log: log},
 		scripts: scripts, queues: lines, largeRead: make(chan struct{}, 1),
 	}
 }

@@ -25,7 +25,7 @@ func TestHandlerPanicInProcedure(t *testing.T) {
 		},
 	} {
 		commands := command.NewTable([]command.Family{{Commands: []command.Spec{{Name: "bad", Arity: 1, Run: run}}}})
-		r := New(commands, lua.NewCache(), new(WaitQueues), kv.NewClock(time.Now), zap.NewNop())
+		r := New(commands, lua.NewCache(), new(WaitQueues), kv.NewClock(time.Now), 1<<20, zap.NewNop())
 		reply, failed, err := (&execution{Runner: r}).runCommand(t.Context(), Procedure{Args: [][]byte{[]byte("BAD")}})
 		if !failed || err != nil || !strings.HasPrefix(string(reply), "-ERR the node failed") {
 			t.Errorf("panic %s: got %q, failed=%v, error %v; want an internal error as the reply", name, reply, failed, err)

@@ -96,12 +96,15 @@ func testOnNode(m *testing.M) (code int, err error) {
 // slotDB is a database whose keys are grouped by hash tag, as in cluster mode or in a cluster that an earlier release has created.
 const slotDB = "4"
 
+// maxValue is the node's setting max-value.
+const maxValue = 1 << 20
+
 var nodeSecret = bytes.Repeat([]byte{7}, 32)
 
 func nodeConfig(dir string) node.Config {
 	return node.Config{
 		Name: "n1", Dir: dir, Listen: "127.0.0.1:0", Admin: "127.0.0.1:0", Peer: "127.0.0.1:0", Gossip: "127.0.0.1:0",
-		Secrets: secret.Set{nodeSecret}, Bootstrap: true, Expect: 1, Partitions: 16, MinFree: 1 << 20, Async: true, MaxValue: 1 << 20,
+		Secrets: secret.Set{nodeSecret}, Bootstrap: true, Expect: 1, Partitions: 16, MinFree: 1 << 20, Async: true, MaxValue: maxValue,
 		Redis: redis.Settings{Listen: "127.0.0.1:0"},
 		// Without a cache, every read also copies the record's older versions from the engine's tables. The allocations
 		// of a command would then depend on when the engine has flushed.

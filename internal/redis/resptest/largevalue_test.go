@@ -1,6 +1,7 @@
 package resptest
 
 import (
+	"strconv"
 	"strings"
 	"testing"
 )
@@ -25,4 +26,48 @@ func TestLargeValueIsLoadedOnDemand(t *testing.T) {
 		set,
 		readAfter("redis.call('del', k); redis.call('incr', k)", `[1 "1" 1]`),
 	})
+}
+
+const valueTooLarge = "ERR string exceeds maximum allowed size: max-value is 1048576 bytes"
+
+func TestStringsGrowOnlyToMaxValue(t *testing.T) {
+	testAllModes(t, []step{
+		{"SETRANGE KEY 1048574 x", "1048575", ""},
+		{"APPEND KEY yz", valueTooLarge, ""},
+		{"APPEND KEY y", "1048576", ""},
+		{"APPEND KEY z", valueTooLarge, ""},
+		{"SETRANGE KEY 1048575 yz", valueTooLarge, ""},
+		{"SETBIT KEY 8388608 1", valueTooLarge, ""},
+		{"BITFIELD KEY SET u2 8388607 3", valueTooLarge, ""},
+		{"BITFIELD KEY SET u8 8388600 97", "[121]", ""},
+		{"SETBIT KEY 8388607 0", "1", ""},
+		{"GETRANGE KEY 1048574 -1", "\"x`\"", ""},
+	})
+	c, key := connect(t), t.Name()
+	c.expect(t, "MULTI", "OK")
+	c.expect(t, "SETRANGE "+key+" 1048576 x", "QUEUED")
+	c.expect(t, "STRLEN "+key, "QUEUED")
+	c.expect(t, "EXEC", "["+valueTooLarge+" 0]")
+}
+
+func TestArgumentsAreLimitedToMaxValue(t *testing.T) {
+	var steps []step
+	for _, line := range []string{
+		"SET KEY %", "SET KEY % NX", "SETEX KEY 9 %", "GETSET KEY %", "MSET KEY %", "HSET KEY f %", "HSET KEY % v", "SADD KEY %",
+		"ZADD KEY 1 %", "RPUSH KEY %", "XADD KEY * f %",
+	} {
+		steps = append(steps, step{strings.Replace(line, "%", strings.Repeat("x", maxValue+1), 1), valueTooLarge, ""})
+	}
+	testAllModes(t, append(steps, step{"EXISTS KEY", "0", ""}))
+
+	c, key := connect(t), t.Name()
+	const script = "return redis.pcall('SET', KEYS[1], string.rep('x', ARGV[1]))"
+	if got := c.do("EVAL", script, "1", key, "2000000"); got != valueTooLarge {
+		t.Errorf("a script that builds a value above the limit: %s", got)
+	}
+	if got := c.do("EVAL", script, "1", key, strconv.Itoa(maxValue)); got != "OK" {
+		t.Fatalf("a script that builds a value at the limit: %s", got)
+	}
+	c.expect(t, `EVAL "return redis.call('RESTORE', KEYS[1], 0, redis.call('DUMP', KEYS[1]), 'REPLACE')" 1 `+key, "OK")
+	c.expect(t, "STRLEN "+key, strconv.Itoa(maxValue))
 }
