@@ -195,6 +195,9 @@ func (c Config) withDefaults() (Config, error) {
 		return c, configError("invalid maximum value size %d: use 1 to %d bytes", c.MaxValue, MaxValueLimit)
 	case c.Defaults.N < 1 || c.Defaults.N > kv.MaxN:
 		return c, configError("invalid default n=%d: use 1 to %d", c.Defaults.N, kv.MaxN)
+	case max(c.Defaults.R.Number(), c.Defaults.W.Number()) > c.Defaults.N:
+		return c, configError("default-r=%v and default-w=%v cannot both be met by default-n=%d replicas: lower the larger one, or use all",
+			c.Defaults.R, c.Defaults.W, c.Defaults.N)
 	case c.SlowLogThreshold < 0:
 		return c, configError("invalid slow log threshold %v: use a positive duration, such as 100ms", c.SlowLogThreshold)
 	case (c.TLSCert == "") != (c.TLSKey == ""):

@@ -5,6 +5,9 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 )
 
 func TestBadAddressErrorShowsExample(t *testing.T) {
@@ -90,5 +93,20 @@ func TestHostNamesInAddresses(t *testing.T) {
 	res := doRequest(t, http.MethodPut, second.ClientURL()+"/v1/kv/b/k?n=2&w=2", nil, strings.NewReader("x"))
 	if res.status != http.StatusNoContent {
 		t.Errorf("write to both nodes: %d %s", res.status, res.body)
+	}
+}
+
+func TestDefaultQuorumsMustFitN(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct {
+		n, r, w   int
+		isRefused bool
+	}{{3, 3, 3, false}, {3, 4, 1, true}, {3, 1, 4, true}, {5, 4, 4, false}, {0, 1, 4, true}} {
+		cfg := testConfig(t, 0, 1, nil)
+		cfg.Defaults = coordinator.Defaults{N: tt.n, R: quorum.Exactly(tt.r), W: quorum.Exactly(tt.w)}
+		_, err := cfg.withDefaults()
+		if _, isRefused := errors.AsType[*ConfigError](err); isRefused != tt.isRefused {
+			t.Errorf("%+v: %v", tt, err)
+		}
 	}
 }

@@ -2,10 +2,12 @@ package httpd
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"net/netip"
 	"net/url"
 	"strings"
+	"unicode"
 
 	"github.com/valyala/fasthttp"
 
@@ -22,18 +24,37 @@ type Web struct {
 	Origins []string
 }
 
-// Validate returns an error if a host name or an origin is malformed.
+// Validate returns an error if a host name or an origin is malformed, or can never match.
 func (w Web) Validate() error {
 	for _, name := range w.AllowedHosts {
 		if name == "" || strings.ContainsAny(name, ":/ ") {
 			return fmt.Errorf("--allowed-hosts %q: give only the host name, without scheme or port, such as db.example.com", name)
 		}
+		// The node's certificate also lists these names, and there a whole first label may be a wildcard.
+		if name != "*" && strings.Contains(strings.TrimPrefix(name, "*."), "*") {
+			return fmt.Errorf("--allowed-hosts %q: this pattern matches nothing: list each name", name)
+		}
 	}
 	for _, origin := range w.Origins {
-		u, err := url.Parse(origin)
-		if origin != "*" && (err != nil || u.Host == "" || origin != u.Scheme+"://"+u.Host) {
-			return fmt.Errorf("--cors-origins %q: give only the scheme, host and optional port, such as https://shop.example.com", origin)
+		if err := checkOrigin(origin); err != nil {
+			return fmt.Errorf("--cors-origins %q: %w", origin, err)
 		}
+	}
+	return nil
+}
+
+// checkOrigin returns an error unless origin is "*", or has the form in which browsers send the Origin header.
+func checkOrigin(origin string) error {
+	switch u, err := url.Parse(origin); {
+	case origin == "*":
+	case strings.Contains(origin, "*"):
+		return errors.New("a pattern matches nothing: list each origin, or give only * to allow all")
+	case err != nil || u.Hostname() == "" || origin != u.Scheme+"://"+strings.TrimSuffix(u.Host, ":"):
+		return errors.New("give only the scheme, host and optional port, such as https://shop.example.com")
+	case u.Scheme == "http" && u.Port() == "80", u.Scheme == "https" && u.Port() == "443":
+		return fmt.Errorf("browsers omit the default port: remove :%s", u.Port())
+	case strings.ContainsFunc(u.Host, func(r rune) bool { return r > unicode.MaxASCII }):
+		return errors.New("browsers send the host in Punycode: give the form that begins with xn--")
 	}
 	return nil
 }

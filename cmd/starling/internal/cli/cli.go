@@ -190,7 +190,8 @@ func newParser(ctx context.Context, env *base.Env, c *commandLine, options ...ko
 		kong.ConfigureHelp(kong.HelpOptions{Compact: true, NoExpandSubcommands: true, WrapUpperBound: 100}),
 		kong.ValueFormatter(describeValue), kong.PostBuild(arrangeHelp),
 		kong.TypeMapper(reflect.TypeFor[time.Duration](), kong.MapperFunc(base.DecodeDuration)),
-		kong.PostBuild(servecmd.BindVariables), kong.Writers(env.Stdout, env.Stderr), kong.Exit(func(code int) { panic(base.EarlyExit(code)) }),
+		kong.NamedMapper("path", kong.MapperFunc(base.DecodePath)),
+		kong.PostBuild(servecmd.PrepareFlags), kong.Writers(env.Stdout, env.Stderr), kong.Exit(func(code int) { panic(base.EarlyExit(code)) }),
 		kong.Bind(env, parseServe, base.ReadNodeFunc(parseServe.ReadNode)), kong.BindTo(ctx, (*context.Context)(nil)))...)
 	if err != nil {
 		panic(err)

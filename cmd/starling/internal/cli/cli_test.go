@@ -49,6 +49,7 @@ func TestErrors(t *testing.T) {
 		{[]string{"verify", t.TempDir(), "--parallel=0"}, 0, base.ExitUsage, "--parallel"},
 		{[]string{"import", t.TempDir(), "--bucket=a/b"}, 0, base.ExitUsage, "--bucket"},
 		{[]string{"import", "/no/such/directory"}, 0, base.ExitUsage, "/no/such/directory"},
+		{[]string{"dev", "--nodes=100", "--dir="}, 0, base.ExitUsage, "--dir: the path is empty"},
 		{[]string{"dev", "--nodes=100"}, 0, base.ExitUsage, "use 1 to 99"},
 		{[]string{"dev", "--clusters=3"}, 0, base.ExitUsage, "use 1 or 2"},
 		{[]string{"dev", "--clusters=2", "--nodes=21"}, 0, base.ExitUsage, "use 1 to 20"},

@@ -22,7 +22,7 @@ const sampleWriteID = "019abc00-0000-7000-8000-000000000001"
 // sampleFlag returns a form of the flag that the parser accepts after the given words, and that differs from the default.
 func sampleFlag(t *testing.T, parser *kong.Kong, words []string, f *kong.Flag) string {
 	t.Helper()
-	values := []string{"2", "3", "a=b", "a/b", "127.0.0.1:1", "flags_test.go"}
+	values := []string{"2", "3", "a=b", "a/b", "127.0.0.1:1", "flags_test.go", "2MiB"}
 	switch {
 	case f.IsBool():
 		return "--" + f.Name

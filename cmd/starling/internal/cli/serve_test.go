@@ -101,7 +101,7 @@ func TestServeSettings(t *testing.T) {
 		{"redis-memory", "1MiB", `"1MiB"`},
 		{"max-value", "1MiB", `"1MiB"`},
 		{"max-connections", "500", `500`},
-		{"min-free", "4096", `4096`},
+		{"min-free", "4194304", `4194304`},
 		{"compression", "off", `"off"`},
 		{"record-cache", "32MiB", `"32MiB"`},
 		{"memory-limit", "1GiB", `"1GiB"`},
@@ -116,7 +116,7 @@ func TestServeSettings(t *testing.T) {
 		TLSCert: "/cert.pem", TLSKey: "/key.pem",
 		Web:    api.Web{AllowedHosts: []string{"db", "kv.example.com"}, Origins: []string{"https://shop.example.com"}},
 		Closed: true, JoinManual: true, Zone: "west", Weight: 3, Bootstrap: true, Expect: 5, Partitions: 64, Async: true,
-		MaxValue: 1 << 20, MaxConnections: 500, MinFree: 4096, NoCompression: true, SlowLogThreshold: 20 * time.Millisecond,
+		MaxValue: 1 << 20, MaxConnections: 500, MinFree: 4 << 20, NoCompression: true, SlowLogThreshold: 20 * time.Millisecond,
 		Defaults: coordinator.Defaults{N: 5, R: coordinator.One, W: quorum.Exactly(4), Timeout: 250 * time.Millisecond},
 		Repairs:  defaults.Repairs, RecordCache: 32 << 20, HeapLimit: 992 << 20,
 		Redis: node.RedisSettings{
@@ -252,6 +252,13 @@ func TestServeRefuses(t *testing.T) {
 		{"a negative scrub interval", []string{"--scrub-every=-1h"}, "use at least 1s"},
 		{"a negative Redis connection limit", []string{"--redis-connections=-1"}, "cannot be negative"},
 		{"a size", []string{"--max-value=big"}, "invalid size"},
+		{"a size without a unit", []string{file("redis-memory = 64\n")}, "write 64MiB, or 64B"},
+		{"a fraction without a unit", []string{"--memory-limit=0.5"}, "has no unit"},
+		{"no weight", []string{"--weight=0"}, "--weight must be at least 1"},
+		{"a variable in a path", []string{file("dir = '${DATA}/n1'\n")}, "--dir: ${DATA} is not expanded"},
+		{"a variable without braces", []string{"--dir", "/srv/$USER/n1"}, "$USER is not expanded"},
+		{"a variable in a list", []string{file("seeds = ['a:1', '$(SEED):1']\n")}, "pass the whole value in STARLING_SEEDS"},
+		{"a pattern as an origin", []string{"--name=n", "--dir=/d", "--cors-origins=https://*.shop.example"}, "list each origin"},
 		{"a durability", []string{"--durability=maybe"}, "sync"},
 		{"two secrets", []string{"--name=n", "--dir=/d", "--secret-file=/s"}, "keep one"},
 	}
@@ -266,6 +273,30 @@ func TestServeRefuses(t *testing.T) {
 	t.Setenv("STARLING_WEIGHT", "much")
 	if got, r := parseServe(t, "--name=n", "--dir=/d"); got != nil || r.code != base.ExitUsage || !strings.Contains(r.err, "STARLING_WEIGHT") {
 		t.Errorf("a bad variable: %+v", r)
+	}
+}
+
+// A template with an unset variable must not move the node to its working directory.
+func TestServeRefusesEmptyPaths(t *testing.T) {
+	t.Setenv("STARLING_SECRET", testSecret)
+	file := "--config=" + writeFile(t, "node.toml", "name = 'n1'\ndir = '/srv/share$a'\n")
+	for _, key := range []string{"dir", "secret-file", "tls-cert", "tls-key", "standby-key-file"} {
+		t.Run(key, func(t *testing.T) {
+			check := func(args ...string) {
+				t.Helper()
+				if got, r := parseServe(t, args...); got != nil || r.code != base.ExitUsage || !strings.Contains(r.err, key+": the path is empty") {
+					t.Errorf("%q: %+v", args, r)
+				}
+			}
+			check(file, "--"+key+"=")
+			check("--name=n1", "--config="+writeFile(t, "node.toml", key+" = ''\n"))
+			t.Setenv("STARLING_"+strings.ToUpper(strings.ReplaceAll(key, "-", "_")), "")
+			check(file)
+		})
+	}
+	t.Setenv("STARLING_CA", "") // only other commands use it
+	if got, r := parseServe(t, file); got == nil || got.Dir != "/srv/share$a" {
+		t.Errorf("got %+v, %+v", got, r)
 	}
 }
 

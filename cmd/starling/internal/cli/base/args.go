@@ -48,6 +48,24 @@ func (n *NodeURL) Decode(ctx *kong.DecodeContext) error {
 	return nil
 }
 
+// DecodePath is the kong mapper for the tag type:"path". Kong's own would turn an empty path, which a script produces from an
+// unset variable, into the working directory.
+func DecodePath(ctx *kong.DecodeContext, target reflect.Value) error {
+	token, err := ctx.Scan.PopValue("path")
+	if err != nil {
+		return err
+	}
+	switch path := token.String(); path {
+	case "":
+		return errors.New("the path is empty: give one, or remove the setting")
+	case "-": // standard input or output
+		target.SetString(path)
+	default:
+		target.SetString(kong.ExpandPath(path))
+	}
+	return nil
+}
+
 // DecodeDuration is the kong mapper for [time.Duration]. It accepts the forms that [ParseDuration] does.
 func DecodeDuration(ctx *kong.DecodeContext, target reflect.Value) error {
 	token, err := ctx.Scan.PopValue("duration")

@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"reflect"
 	"regexp"
 	"slices"
 	"strings"
@@ -36,9 +37,9 @@ func FlagDefaults() kong.Vars {
 	return kong.Vars{"listen": cmp.Or(os.Getenv(listenDefaultVariable), "127.0.0.1:8701")}
 }
 
-// BindVariables gives every visible flag of serve an environment variable, such as STARLING_DEFAULT_N for
-// --default-n.
-func BindVariables(k *kong.Kong) error {
+// PrepareFlags gives every visible flag of serve an environment variable, such as STARLING_DEFAULT_N for
+// --default-n, and makes it refuse unexpanded variables.
+func PrepareFlags(k *kong.Kong) error {
 	for _, command := range k.Model.Children {
 		if command.Name != CommandName {
 			continue
@@ -47,10 +48,26 @@ func BindVariables(k *kong.Kong) error {
 			if f.Name != "help" && !f.Hidden {
 				f.Envs = []string{base.EnvPrefix + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))}
 				f.Tag.Envs = f.Envs
+				if !f.IsBool() {
+					f.Mapper = refuseVariables(f.Mapper)
+				}
 			}
 		}
 	}
 	return nil
+}
+
+// variableReference matches ${NAME} as in a shell, $(NAME) as in Kubernetes, and $NAME unless it is in the middle of a word.
+var variableReference = regexp.MustCompile(`\$\{[^}]+\}|\$\(\w+\)|\B\$[A-Za-z_]\w*`)
+
+// refuseVariables returns a mapper that fails if the value refers to an environment variable, and otherwise calls next.
+func refuseVariables(next kong.Mapper) kong.MapperFunc {
+	return func(ctx *kong.DecodeContext, target reflect.Value) error {
+		if reference := variableReference.FindString(ctx.Scan.Peek().String()); reference != "" {
+			return fmt.Errorf("%s is not expanded: write its value instead, or pass the whole value in %s", reference, ctx.Value.Tag.Envs[0])
+		}
+		return next.Decode(ctx, target)
+	}
 }
 
 // ReadNode returns the client address and the secret file that starling serve would use with the given configuration file.
@@ -88,22 +105,9 @@ func openConfig(path string, flags []*kong.Flag) (fileResolver, error) {
 	}
 	values, err := readKeys(text, flags)
 	if err != nil {
-		return fileResolver{}, fmt.Errorf("%s: %s%s", path, escapeUnprintable(err.Error()), describeInvisibleCharacter(text))
+		return fileResolver{}, fmt.Errorf("%s: %w%s", path, err, describeInvisibleCharacter(text))
 	}
 	return fileResolver{path, values}, nil
-}
-
-// escapeUnprintable replaces the characters that a terminal would not show with their U+XXXX form.
-func escapeUnprintable(text string) string {
-	var b strings.Builder
-	for _, r := range text {
-		if r == '\n' || unicode.IsPrint(r) {
-			b.WriteRune(r)
-		} else {
-			fmt.Fprintf(&b, "%U", r)
-		}
-	}
-	return b.String()
 }
 
 // describeInvisibleCharacter returns a hint to append to an error if text contains an invisible or look-alike

@@ -42,7 +42,7 @@ func TestIgnoredEditsAreLogged(t *testing.T) {
 		Serve ServeCmd `cmd:""`
 	}
 	write("seeds = ['a:1']\njoin = 'auto'\nlog-level = 'warn'\n")
-	if _, err := kong.Must(&line, FlagDefaults(), kong.PostBuild(BindVariables)).Parse(
+	if _, err := kong.Must(&line, FlagDefaults(), kong.PostBuild(PrepareFlags)).Parse(
 		[]string{CommandName, "--config", path, "--join=manual"}); err != nil {
 		t.Fatal(err)
 	}

@@ -74,7 +74,7 @@ func TestThreads(t *testing.T) {
 }
 
 func TestByteSize(t *testing.T) {
-	for text, want := range map[string]byteSize{"0": 0, "4096": 4096, "4MiB": 4 << 20, "1 GiB": 1 << 30, "5MB": 5e6} {
+	for text, want := range map[string]byteSize{"0": 0, "4096B": 4096, "1048576": 1 << 20, "4MiB": 4 << 20, "1 GiB": 1 << 30, "5MB": 5e6} {
 		var got byteSize
 		if err := got.UnmarshalText([]byte(text)); err != nil || got != want {
 			t.Errorf("%q = %d, %v; want %d", text, got, err, want)

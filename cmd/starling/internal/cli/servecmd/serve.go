@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode"
 
 	"github.com/alecthomas/kong"
 	"github.com/coreos/go-systemd/v22/daemon"
@@ -296,6 +297,9 @@ func (c *ServeCmd) checkRanges() error {
 		}
 	}
 	switch {
+	case c.Weight == 0:
+		return base.Usagef("--weight must be at least 1: to keep a new node without data, use --join manual, " +
+			"and to drain a member, run starling cluster set NODE --weight 0")
 	case c.ScrubEvery < time.Second:
 		return base.Usagef("--scrub-every %v is too short: use at least 1s", c.ScrubEvery)
 	case c.TraceExportRate < 1:
@@ -334,11 +338,17 @@ func (c *ServeCmd) redisSettings() (node.RedisSettings, error) {
 // byteSize is a number of bytes, written as 4MiB or 1048576.
 type byteSize uint64
 
-// UnmarshalText reads a number with or without a unit.
+// minBareSize is the smallest size other than 0 that needs no unit. A smaller number is probably meant as MiB or GiB.
+const minBareSize = 1 << 20
+
+// UnmarshalText reads a number with a unit, or a large number of bytes.
 func (s *byteSize) UnmarshalText(b []byte) error {
 	n, err := bytesize.Parse(string(b))
 	if err != nil {
 		return fmt.Errorf("invalid size %q: use a form such as 1048576, 512KiB or 4MiB", b)
+	}
+	if text := strings.TrimSpace(string(b)); text != "0" && n < minBareSize && !strings.ContainsFunc(text, unicode.IsLetter) {
+		return fmt.Errorf("the size %s has no unit: write %[1]sMiB, or %[1]sB if you mean bytes", text)
 	}
 	*s = byteSize(n)
 	return nil
