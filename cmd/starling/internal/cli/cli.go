@@ -115,8 +115,8 @@ Exit codes:
 func Main(startExport base.StartExportFunc) {
 	os.Exit(run(base.SignalContext(), &base.Env{
 		Stdin: os.Stdin, Stdout: os.Stdout, Stderr: os.Stderr,
-		IsTerminal: term.IsTerminal(int(os.Stderr.Fd())),
-		Now:        time.Now, Getenv: os.Getenv, StartExport: startExport,
+		IsTerminal: term.IsTerminal(int(os.Stderr.Fd())), IsOutputTerminal: term.IsTerminal(int(os.Stdout.Fd())),
+		Now: time.Now, Getenv: os.Getenv, StartExport: startExport,
 		StartNode: func(ctx context.Context, cfg node.Config, log *zap.Logger) (base.RunningNode, error) {
 			return node.Start(ctx, cfg, log)
 		},

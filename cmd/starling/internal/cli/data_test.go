@@ -77,6 +77,22 @@ func TestSiblings(t *testing.T) {
 	}
 }
 
+func TestStoredTextReachesTerminalAsText(t *testing.T) {
+	t.Setenv("STARLING_ENDPOINT", clienttest.New(t).URL)
+	const put = `{"requests": [{"put": "b/k", "value": "\u001b[2J", "content_type": "text/plain\u001b[31m"}]}`
+	starling(t, put, "batch")
+	if r := starling(t, "", "get", "b/k"); r != (result{out: "\x1b[2J"}) {
+		t.Errorf("to a pipe: %+v", r)
+	}
+	if r := starlingIn(t.Context(), &base.Env{IsOutputTerminal: true}, "get", "b/k"); r != (result{out: `\x1b[2J`}) {
+		t.Errorf("to a terminal: %+v", r)
+	}
+	starling(t, put, "batch")
+	if r := starling(t, "", "get", "b/k"); strings.Contains(r.err, "\x1b") || strings.Count(r.err, `text/plain\x1b[31m`) != 2 {
+		t.Errorf("siblings: %#v", r)
+	}
+}
+
 func TestFlagsReachTheCluster(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	file := filepath.Join(t.TempDir(), "cat.json")

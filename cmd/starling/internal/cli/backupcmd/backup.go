@@ -621,11 +621,10 @@ func (c *backupGetCmd) printKey(env *base.Env, m *backup.Manifest, records []bac
 		return base.WithExitCode(base.ExitNotFound, fmt.Errorf("backup %s does not contain %v", m.ID, kv.Key(c.Key)))
 	}
 	if len(values) == 1 && !hasItems && !c.IsJSON() {
-		_, err := env.Stdout.Write(values[0])
-		return err
+		return base.WriteValue(env, values[0])
 	}
 	for _, r := range records {
-		if _, err := env.Stdout.Write(r.Raw); err != nil {
+		if err := base.WriteValue(env, r.Raw); err != nil {
 			return err
 		}
 	}

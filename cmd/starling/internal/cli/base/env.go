@@ -20,13 +20,14 @@ import (
 // Env is a command's access to the process and the outside world. Tests substitute their own streams, clock,
 // variables and node.
 type Env struct {
-	Stdin          io.Reader
-	Stdout, Stderr io.Writer
-	IsTerminal     bool // whether Stderr is a terminal
-	Now            func() time.Time
-	Getenv         func(string) string
-	StartNode      func(context.Context, node.Config, *zap.Logger) (RunningNode, error)
-	StartExport    StartExportFunc // may be nil
+	Stdin            io.Reader
+	Stdout, Stderr   io.Writer
+	IsTerminal       bool // whether Stderr is a terminal
+	IsOutputTerminal bool // whether Stdout is a terminal
+	Now              func() time.Time
+	Getenv           func(string) string
+	StartNode        func(context.Context, node.Config, *zap.Logger) (RunningNode, error)
+	StartExport      StartExportFunc // may be nil
 }
 
 // StartExportFunc sets cfg.TraceExporter if the environment names an OpenTelemetry collector. The caller calls stop once the node

@@ -32,12 +32,16 @@ func (p OutputFlags) IsJSON() bool { return p.Output == "json" }
 // human-readable output, and writes that.
 func (p OutputFlags) Print(w io.Writer, v any, fill func(*Page)) error {
 	if p.IsJSON() {
-		return json.NewEncoder(w).Encode(v)
+		line, err := json.Marshal(v)
+		if err == nil {
+			_, err = fmt.Fprintln(w, escapeControls(string(line), ""))
+		}
+		return err
 	}
 	return PrintPage(w, fill)
 }
 
-// Page collects human-readable output, so that its table columns can be aligned.
+// Page collects human-readable output, so that its table columns can be aligned. It escapes control characters.
 type Page struct{ Text strings.Builder }
 
 // AddRow adds a table row. The cells of adjacent rows are aligned in columns.
@@ -46,7 +50,7 @@ func (p *Page) AddRow(cells ...any) {
 		if i > 0 {
 			p.Text.WriteByte('\t')
 		}
-		fmt.Fprint(&p.Text, c)
+		p.Text.WriteString(escapeControls(fmt.Sprint(c), ""))
 	}
 	p.Text.WriteByte('\n')
 }
@@ -61,13 +65,14 @@ func PrintPage(w io.Writer, fill func(*Page)) error {
 	var p Page
 	fill(&p)
 	table := tabwriter.NewWriter(w, 0, 8, 2, ' ', 0)
-	_, err := io.WriteString(table, p.Text.String())
+	_, err := io.WriteString(table, escapeControls(p.Text.String(), layoutControls))
 	return errors.Join(err, table.Flush())
 }
 
-// Printf writes a message for the user. It ignores write errors, because there is nowhere to report them.
+// Printf writes a message for the user, with control characters escaped. It ignores write errors, because there is nowhere to
+// report them.
 func Printf(w io.Writer, format string, args ...any) {
-	_, _ = fmt.Fprintf(w, format, args...)
+	_, _ = io.WriteString(w, escapeControls(fmt.Sprintf(format, args...), layoutControls))
 }
 
 // Failure names a key that a bulk command could not process, and the reason.
@@ -216,12 +221,9 @@ func NewWaitReporter(env *Env) func(what string) {
 		if now := env.Now(); now.Sub(last) >= LineInterval {
 			last = now
 			if env.IsTerminal {
-				what = clearLine + what // overwrite the progress bar, if there is one
+				ClearLine(env.Stderr) // overwrite the progress bar, if there is one
 			}
 			Printf(env.Stderr, "%s\n", what)
 		}
 	}
 }
-
-// clearLine is the escape sequence that erases the current line of a terminal.
-const clearLine = "\r\x1b[K"

@@ -466,8 +466,7 @@ func (c *hashGetCmd) Run(ctx context.Context, env *base.Env) error {
 		if c.IsJSON() {
 			return c.Print(env.Stdout, map[string]jsontext.Text{"value": jsontext.Text(value)}, nil)
 		}
-		_, err = env.Stdout.Write([]byte(value))
-		return err
+		return base.WriteValue(env, []byte(value))
 	})
 }
 

@@ -266,8 +266,7 @@ func (c *GetCmd) printObject(env *base.Env, key kv.Key, o client.Object, traces 
 	case len(o.Siblings) > 1:
 		return base.PrintPage(env.Stderr, func(p *base.Page) { printSiblings(p, o.Siblings) })
 	}
-	_, err := env.Stdout.Write(o.Siblings[0].Data)
-	return err
+	return base.WriteValue(env, o.Siblings[0].Data)
 }
 
 func newGetResult(key kv.Key, o client.Object) GetResult {

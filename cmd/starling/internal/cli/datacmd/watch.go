@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -132,11 +131,7 @@ func (c *WatchCmd) handleEvent(ctx context.Context, env *base.Env, e client.Even
 	case c.Exec != "":
 		return c.runExec(ctx, env, e)
 	case c.IsJSON():
-		line, err := json.Marshal(newEventJSON(e))
-		if err == nil {
-			_, err = fmt.Fprintf(env.Stdout, "%s\n", line)
-		}
-		return err
+		return c.Print(env.Stdout, newEventJSON(e), nil)
 	}
 	_, err := fmt.Fprintf(env.Stdout, "%s\t%s\n", base.Printable(e.Key.Name), describeEvent(e))
 	return err

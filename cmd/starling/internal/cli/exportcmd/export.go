@@ -163,7 +163,7 @@ func (c *cluster) send(ctx context.Context, method, target string, body []byte, 
 	trace := &httptrace.ClientTrace{WroteRequest: func(info httptrace.WroteRequestInfo) { sent.Store(info.Err == nil) }}
 	err := fetchJSON(httptrace.WithClientTrace(ctx, trace), method, target, body, into)
 	if method == http.MethodPost && sent.Load() && base.ExitCode(err) == base.ExitNoResponse && ctx.Err() == nil {
-		_, _ = fmt.Fprintf(c.stderr, "%v\nwaiting up to %v, because the node may still be writing\n", err, requestTimeout)
+		base.Printf(c.stderr, "%v\nwaiting up to %v, because the node may still be writing\n", err, requestTimeout)
 		<-ctx.Done()
 	}
 	return err

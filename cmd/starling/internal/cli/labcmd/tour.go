@@ -277,7 +277,7 @@ func (t *tour) awaitKey() {
 		defer term.Restore(fd, before) //nolint:errcheck // fails only if the terminal is gone
 	}
 	t.printf("[any key continues, q quits]")
-	defer base.Printf(t.out, "\r\x1b[K")
+	defer base.ClearLine(t.out)
 	pressed := make(chan struct{})
 	go func() {
 		defer close(pressed)
