@@ -51,11 +51,12 @@ func TestStringsGrowOnlyToMaxValue(t *testing.T) {
 }
 
 func TestArgumentsAreLimitedToMaxValue(t *testing.T) {
-	var steps []step
-	for _, line := range []string{
+	lines := []string{
 		"SET KEY %", "SET KEY % NX", "SETEX KEY 9 %", "GETSET KEY %", "MSET KEY %", "HSET KEY f %", "HSET KEY % v", "SADD KEY %",
 		"ZADD KEY 1 %", "RPUSH KEY %", "XADD KEY * f %",
-	} {
+	}
+	steps := make([]step, 0, len(lines)+1)
+	for _, line := range lines {
 		steps = append(steps, step{strings.Replace(line, "%", strings.Repeat("x", maxValue+1), 1), valueTooLarge, ""})
 	}
 	testAllModes(t, append(steps, step{"EXISTS KEY", "0", ""}))
