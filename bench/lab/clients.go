@@ -55,7 +55,7 @@ func (c *Clients) Validate() error {
 	case c.WarmUp < 0:
 		return errors.New("--warm-up must not be less than 0")
 	case !slices.Contains(c.Stores, bench.Starling) && !c.isDefault():
-		return errors.New("--nodes and --tls apply only to Starling: add starling to --stores")
+		return errors.New("--nodes and --tls apply only to Starling: include it in --stores")
 	}
 	return c.StarlingFlags.Validate()
 }

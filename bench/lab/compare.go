@@ -85,7 +85,7 @@ Examples:
 // Validate checks the flags after they are parsed.
 func (c *Compare) Validate() error {
 	if len(c.Only) > 0 && !slices.Contains(c.Only, bench.Starling) && (c.Put != putDefault || !c.isDefault()) {
-		return errors.New("--put, --nodes and --tls apply only to Starling: add starling to --only")
+		return errors.New("--put, --nodes and --tls apply only to Starling: include it in --only")
 	}
 	return cmp.Or(c.CompareFlags.Validate(), c.StarlingFlags.Validate(), c.CassandraFlags.Validate())
 }
