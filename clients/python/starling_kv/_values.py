@@ -1,7 +1,7 @@
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from typing import Any, Literal
@@ -131,6 +131,8 @@ def parse_read(key: str, reply: Reply) -> Entry:
     headers, siblings = reply.headers, []
     if reply.status == 300:
         siblings = [parse_sibling({**s, "data": {"base64": s.get("value") or ""}}) for s in reply.json("siblings")["siblings"]]
+        if len(siblings) == 1:  # A node sends one value in this form if it has too much metadata for headers.
+            siblings = [replace(siblings[0], content_type=siblings[0].content_type or "application/octet-stream")]
     elif reply.status == 200:
         meta = {}
         if _META in "".join(headers):

@@ -1,5 +1,6 @@
 // Encodes and decodes the frames of a shared connection. See docs/reference/multiplex.md.
 import { type HttpRequest, type HttpResponse, trimSpaces } from "../http.js";
+import { ACCEPT_ENCODING } from "./undici.js";
 
 export const GREETING = "STARLING-MULTIPLEX/1\r\n\r\n";
 export const MAX_MESSAGE = 65_536;
@@ -16,6 +17,8 @@ export interface Message {
 /** Returns the request line and the headers, including the empty line after them. */
 export function formatHead({ method, path, query, headers, body }: HttpRequest, host: string): string {
   let head = `${method} /v1${path}${query} HTTP/1.1\r\nhost: ${host}\r\n`;
+  // Only with this header does a node check that a value really has its Content-Encoding, so that the client can decompress it.
+  if (method === "GET") head += `accept-encoding: ${ACCEPT_ENCODING}\r\n`;
   for (let i = 0; i < headers.length; i += 2) head += `${headers[i]}: ${headers[i + 1]}\r\n`;
   return body ? `${head}content-length: ${body.length}\r\n\r\n` : `${head}\r\n`;
 }

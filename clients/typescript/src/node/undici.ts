@@ -6,8 +6,9 @@ import type { Deadline } from "../time.js";
 /** undici documents this name as the place of the global dispatcher. The number is the version of the interface below. */
 const GLOBAL_DISPATCHER = Symbol.for("undici.globalDispatcher.2");
 
+export const ACCEPT_ENCODING = "gzip, deflate";
 /** fetch adds these headers. Proxies use them to compress responses, to bypass their caches, and to filter clients. */
-const FETCH_HEADERS = ["accept-encoding", "gzip, deflate", "cache-control", "no-cache", "pragma", "no-cache", "user-agent", "node"];
+const FETCH_HEADERS = ["accept-encoding", ACCEPT_ENCODING, "cache-control", "no-cache", "pragma", "no-cache", "user-agent", "node"];
 
 interface Controller {
   abort(reason: unknown): void;
