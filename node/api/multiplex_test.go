@@ -86,7 +86,7 @@ func (c *sharedClient) callAll(requests ...string) []response {
 
 func (c *sharedClient) expectStatuses(requests []string, want ...int) {
 	c.t.Helper()
-	var got []int
+	got := make([]int, 0, len(requests))
 	for _, a := range c.callAll(requests...) {
 		got = append(got, a.status)
 	}
@@ -151,7 +151,7 @@ func (s *namedValues) readByName(ctx context.Context, g coordinator.Get) (coordi
 }
 
 func (s *namedValues) GetAll(ctx context.Context, gets []*coordinator.SharedGet, report func([]*coordinator.SharedGet)) {
-	var names []string
+	names := make([]string, 0, len(gets))
 	for _, g := range gets {
 		if names, g.Done = append(names, g.Key.Name), g.Key.Name != "alone" && g.Key.Name != "slow"; g.Done {
 			g.Result, _ = s.readByName(ctx, g.Get)
@@ -195,7 +195,7 @@ func TestCallsGetTheResponsesOfOrdinaryRequests(t *testing.T) {
 		return text
 	}
 	for _, w := range []*rawClient{n.dial(), dialTLS(t, n.data)} {
-		var want []string
+		want := make([]string, 0, len(requests))
 		for _, r := range requests {
 			w.send(r)
 			method, _, _ := strings.Cut(r, " ")
@@ -218,7 +218,7 @@ func TestConcurrentCallsGetTheirOwnResponses(t *testing.T) {
 		clients.Go(func() {
 			defer c.Close()
 			for round := range 10 {
-				var requests []string
+				requests := make([]string, 0, 300)
 				for i := range 300 {
 					requests = append(requests, formatRequest("GET", fmt.Sprintf("/kv/b/%d-%d-%d", client, round, i)))
 				}
@@ -260,6 +260,18 @@ func TestDeclinedCalls(t *testing.T) {
 		formatRequest("GET", "/kv/b/size65536"), formatRequest("GET", "/kv/b/large-siblings", "Accept: application/json"),
 		formatRequest("HEAD", "/kv/b/size70000"),
 	}, 0, 0, 0, 0, 0, 0, 0, 0, 200)
+
+	fields := make([]string, 0, 1000)
+	for i := range 1000 {
+		fields = append(fields, fmt.Sprintf(`"%d%s":1`, i, strings.Repeat("\u2028", 10)))
+	}
+	increment := func(fields []string) string {
+		body := `{"add":{` + strings.Join(fields, ",") + "}}"
+		return formatRequest("POST", "/hash/b/h", fmt.Sprint("Content-Length: ", len(body))) + body
+	}
+	if got := c.callAll(increment(fields), increment(fields[:1])); got[0].status != 0 || !strings.Contains(got[1].body, `"added":1`) {
+		t.Errorf("an increment with a large response got status %d, and the next one %s", got[0].status, got[1].body)
+	}
 
 	first := c.start(slices.Repeat([]string{formatPut("/kv/b/slow", "v")}, 1025)...)
 	c.expectFrame(first+1024, 0)
@@ -319,7 +331,8 @@ func TestEachCallIsAuthorized(t *testing.T) {
 	ann, bob := "Authorization: Bearer "+ann, "Authorization: Bearer "+tokenText(0)
 	requests := []string{
 		formatRequest("GET", "/kv/b/ann1", ann), formatRequest("GET", "/kv/b/nobody"), formatRequest("GET", "/kv/b/bob", bob),
-		formatRequest("GET", "/kv/b/ann2", ann), formatPut("/kv/b/ann", "v", ann), formatPut("/kv/b/bob", "v", bob), formatPut("/kv/b/nobody", "v"),
+		formatRequest("GET", "/kv/b/ann2", ann), formatPut("/kv/b/ann", "v", ann), formatPut("/kv/b/bob", "v", bob),
+		formatPut("/kv/b/nobody", "v"),
 	}
 	c := n.dial().greet()
 	defer c.Close()

@@ -37,6 +37,7 @@ func (s *Service) getKeys(g *httpd.Group) {
 		default:
 			r, _ := groupedReads.Get().(*groupedRead)
 			r.call, r.get = c, coordinator.SharedGet{Get: c.newGet(), Recorder: g.Recorder(i), Index: i}
+			r.get.NoValues = x.IsHead()
 			reads[i], gets = r, append(gets, &r.get)
 		}
 	}

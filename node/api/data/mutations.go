@@ -120,9 +120,24 @@ type mutationJSON struct {
 	Values  map[string]kv.Number `json:"values,omitempty"` // new values of the incremented hash fields or sorted set scores, by name
 }
 
+// estimateMutationResponse returns an upper bound for the size of the response to ops, which repeats the name of each incremented item.
+func estimateMutationResponse(ops []coordinator.Op) int {
+	const headBytes, numberBytes, maxEscapeBytes = 4 << 10, 48, len(`\u0000`)
+	size := headBytes
+	for i := range ops {
+		if ops[i].Verb == coordinator.VerbAdd {
+			size += numberBytes + maxEscapeBytes*(len(ops[i].Item.Name)+len(ops[i].NameTail))
+		}
+	}
+	return size
+}
+
 // mutateCollection applies ops to a set, hash or sorted set, and responds with the number of items added and
 // removed.
 func (s *Service) mutateCollection(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) error {
+	if x.IsTooLargeForCall(estimateMutationResponse(ops)) {
+		return x.Decline()
+	}
 	done, err := s.applyOps(x, c, ops, example)
 	if err != nil {
 		return err

@@ -59,10 +59,10 @@ func (c *call) readMessage(from *bufio.Reader, length int) (isKept bool, err err
 	return err == nil, err
 }
 
-// isRead reports whether the request seems to be a GET.
+// isRead reports whether the request seems to be a GET or a HEAD.
 func (c *call) isRead() bool {
-	start, _ := c.in.Peek(min(len("GET "), c.in.Buffered()))
-	return string(start) == "GET "
+	start, _ := c.in.Peek(min(len("HEAD"), c.in.Buffered()))
+	return string(start) == "GET " || string(start) == "HEAD"
 }
 
 // begin parses and authorizes the request, without blocking. It returns false if the call has ended.
@@ -136,13 +136,13 @@ func (c *call) bufferBody() (err error) {
 		x.value, x.body, x.bodyLength = body.bytes, nil, len(body.bytes)
 	}
 	if x.isSafe() && (errors.Is(err, errFrameFull) || len(x.value)+len(x.headers) > maxFrameBytes) {
-		return x.decline()
+		return x.Decline()
 	}
 	return err
 }
 
 var errResponseTooLarge = &kv.Error{
-	Code: kv.CodeTooLarge, Message: "the response is too large for a shared connection: send the request over an ordinary one",
+	Code: kv.CodeTooLarge, Message: "the response is too large for a shared connection: send a smaller request",
 }
 
 // encodeResponse returns the message for the call's frame, or nil if the call is declined.
@@ -188,8 +188,12 @@ func (c *call) finish(message []byte) {
 	m.idleCalls.Put(c)
 }
 
-// decline makes the client of a call send its request over an ordinary connection. It returns the error that ends the handler.
-func (x *Exchange) decline() error {
+// IsTooLargeForCall reports whether the request is a call on a shared connection, and a response of the given size would not fit.
+func (x *Exchange) IsTooLargeForCall(size int) bool { return x.conn.mux != nil && size > maxFrameBytes }
+
+// Decline makes the client of a call send its request over an ordinary connection. It returns the error that ends the handler, which
+// must have changed nothing.
+func (x *Exchange) Decline() error {
 	x.isDeclined = true
 	return errResponseTooLarge
 }

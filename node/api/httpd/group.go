@@ -9,7 +9,7 @@ import (
 // maxGroupSize limits the reads that share one slot under the concurrency limit, as the commands of a Redis pipeline do.
 const maxGroupSize = 64
 
-// A GroupHandler serves the GET requests of one user that have arrived together on a shared connection. They have been authorized and
+// A GroupHandler serves the GET and HEAD requests of one user that have arrived together on a shared connection. They have been authorized and
 // admitted. It must call [Group.End] or [Group.ServeAlone] once for each.
 type GroupHandler func(g *Group)
 
@@ -54,7 +54,7 @@ func (g *Group) takeCall(i int) *call {
 	return c
 }
 
-// serveGroup serves GET requests that have arrived together.
+// serveGroup serves reads that have arrived together.
 func (m *multiplexer) serveGroup(calls []*call) {
 	arrived := len(calls)
 	calls = slices.DeleteFunc(calls, func(c *call) bool { return !c.begin() })

@@ -44,8 +44,8 @@ func (x *Exchange) Reserve(n int) error {
 	if n <= x.reserved {
 		return nil
 	}
-	if n > maxFrameBytes && x.conn.mux != nil && x.Header.IsGet() { // this usually spares the fetch of a large value
-		return x.decline()
+	if x.Header.IsGet() && x.IsTooLargeForCall(n) { // this usually spares the fetch of a large value
+		return x.Decline()
 	}
 	if err := x.reserveMore(n - x.reserved); err != nil {
 		return err

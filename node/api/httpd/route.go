@@ -97,8 +97,8 @@ func (r *Route) WithOptionalPrefix() *Route {
 	return r
 }
 
-// WithMultiplexing lets shared connections carry the route's requests on one key, and returns r. The responses to its writes must be
-// small. If h is not nil, it serves the reads that arrive together.
+// WithMultiplexing lets shared connections carry the route's requests on one key, and returns r. A write whose response could be
+// too large must call [Exchange.Decline]. If h is not nil, it serves the reads that arrive together.
 func (r *Route) WithMultiplexing(h GroupHandler) *Route {
 	r.isMultiplexed, r.groupHandler = true, h
 	return r
@@ -299,7 +299,7 @@ func (s *Server) suggestRoute(path []byte) string {
 // chooseMethod sets x.method, and runs the checks that precede its handler.
 func (r *Route) chooseMethod(s *Server, x *Exchange) error {
 	if x.conn.mux != nil && (!r.isMultiplexed || bytes.IndexByte(x.Path, '/') < 0) {
-		return x.decline()
+		return x.Decline()
 	}
 	for _, v := range r.Methods {
 		if v.Name != string(x.Method()) {
