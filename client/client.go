@@ -92,9 +92,8 @@ type Client struct {
 	token     *bearer.Token
 	clock     *writeclock.Clock
 
-	hasOwnTransport     bool        // whether [Config.Transport] was nil, so that connections may be shared
-	ordinaryReadsLeft   bucketHints // how many of a bucket's next reads avoid the shared connections
-	readsBeforePutUntil bucketHints // until this time in Unix nanoseconds, [Client.Put] reads the bucket's keys itself
+	hasOwnTransport   bool        // whether [Config.Transport] was nil, so that connections may be shared
+	ordinaryReadsLeft bucketHints // how many of a bucket's next reads avoid the shared connections
 }
 
 // New returns a client for the cluster that the endpoints belong to. Each endpoint is the address of a node,

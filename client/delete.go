@@ -41,7 +41,7 @@ func (c *Client) deleteValues(ctx context.Context, key kv.Key, w Write) (Written
 	if !w.needsContext() {
 		return c.sendWrite(ctx, c.newDeleteRequest(key, w))
 	}
-	readsFirst := w.needsOwnRead()
+	readsFirst := w.readsBeforeDelete()
 	if !readsFirst {
 		if done, err := c.deleteExisting(ctx, key, w); !isLeftToRead(err) {
 			return done, err
@@ -63,9 +63,9 @@ func (c *Client) deleteValues(ctx context.Context, key kv.Key, w Write) (Written
 	return c.sendWrite(ctx, c.newDeleteRequest(key, w))
 }
 
-// needsOwnRead reports whether the options need a separate read. A node checks a condition on a
+// readsBeforeDelete reports whether the options need a separate read. A node checks a condition on a
 // majority, whatever R says, and below a majority only a context is sure to remove what a read can see.
-func (w Write) needsOwnRead() bool {
+func (w Write) readsBeforeDelete() bool {
 	return w.R != "" || w.Sloppy || w.IfNoneMatch != "" || (w.W != "" && w.W != "quorum" && w.W != "all")
 }
 
@@ -88,8 +88,11 @@ func (c *Client) deleteExisting(ctx context.Context, key kv.Key, w Write) (Writt
 	// An unconditional delete under the same ID prevents that.
 	w.WriteID = refused.WriteID
 	done, err = c.sendWrite(ctx, c.newDeleteRequest(key, w))
-	if CodeOf(err) != kv.CodePrecondition {
-		markOutcomeUnknown(err)
+	if failed, ok := errors.AsType[*Error](err); ok && CodeOf(err) != kv.CodePrecondition {
+		failed.Outcome = kv.Unknown
+		if nodeErr := kvError(err); nodeErr != nil {
+			nodeErr.Outcome = kv.Unknown
+		}
 	}
 	return done, err
 }

@@ -78,16 +78,6 @@ func ContextOf(err error) string {
 	return ""
 }
 
-// markOutcomeUnknown makes the error of a write report that an earlier request with the same write ID may have been applied.
-func markOutcomeUnknown(err error) {
-	if failed, ok := errors.AsType[*Error](err); ok {
-		failed.Outcome = kv.Unknown
-	}
-	if nodeErr := kvError(err); nodeErr != nil {
-		nodeErr.Outcome = kv.Unknown
-	}
-}
-
 func kvError(err error) *kv.Error {
 	e, _ := errors.AsType[*kv.Error](err)
 	return e

@@ -170,7 +170,7 @@ func TestSharedCallCarriesAllFields(t *testing.T) {
 		var written Written
 		done := startCall(t.Context(), c, func(ctx context.Context, _ *Client) (err error) {
 			v := Value{Data: []byte("a\r\n\r\nb"), ContentType: "text/plain", Meta: map[string]string{"author": "żółw"}}
-			written, err = session.Put(ctx, Key{Bucket: "b", Name: "a b?"}, v, Write{TTL: time.Hour})
+			written, err = session.Put(ctx, Key{Bucket: "b", Name: "a b?"}, v, Write{TTL: time.Hour, Overwrite: true})
 			return err
 		})
 		r := <-n.requests
@@ -183,7 +183,7 @@ func TestSharedCallCarriesAllFields(t *testing.T) {
 			h.Get(headerWriteID),
 		}
 		want := []string{
-			"PUT", "a", "/v1/kv/b/a%20b%3F?overwrite=read&ttl=1h0m0s", "a\r\n\r\nb", "s2", `"e"`, "2",
+			"PUT", "a", "/v1/kv/b/a%20b%3F?overwrite=true&ttl=1h0m0s", "a\r\n\r\nb", "s2", `"e"`, "2",
 			"Bearer st_1", "text/plain", "żółw", "s1", "1", written.WriteID.String(),
 		}
 		if !slices.Equal(got, want) {

@@ -39,7 +39,7 @@ type TracedAttempt struct {
 type traceKey struct{}
 
 // WithTrace returns a context under which the cluster traces requests on single keys, and batches. The client calls report
-// after each attempt, on the goroutine that made it. One method may make several: [Client.Update] reads the key first, and any
+// after each attempt, on the goroutine that made it. One method may make several: [Client.Put] reads the key first, and any
 // request may be retried. Pass an attempt to [Client.FetchTrace] to get its timeline.
 //
 // The cluster refuses a traced request that has a token from [Client.DeriveToken].

@@ -38,7 +38,7 @@ func TestEachAttemptHasATrace(t *testing.T) {
 	if err := errors.Join(putErr, getErr, listErr); err != nil {
 		t.Fatal(err)
 	}
-	if want := []string{"PUT /kv/ 504", "PUT /kv/ 204", "GET /kv/ 200"}; !slices.Equal(got, want) {
+	if want := []string{"HEAD /kv/ 404", "PUT /kv/ 504", "PUT /kv/ 204", "GET /kv/ 200"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }

@@ -181,44 +181,15 @@ func ReadValue(r io.Reader) (Value, error) {
 // maxUpdateRounds limits how many times [Client.Update] reads and writes again after a concurrent change.
 const maxUpdateRounds = 16
 
-// Put stores v under key. Without w.Context it overwrites the key: it replaces every value
-// that a read would find, including values that the caller has never seen. That usually takes
-// one request. [Client.GetOne] followed by Put therefore loses concurrent updates. To
+// Put stores v under key. Without w.Context it overwrites the key: it reads the key
+// itself and replaces every value that it finds, including values that the caller has
+// never seen. [Client.GetOne] followed by Put therefore loses concurrent updates. To
 // change a value based on its content, use [Client.Update].
 //
 // With the w.Context of an earlier [Client.Get], Put replaces only the values that this
 // read returned. Values written since then stay as siblings.
 func (c *Client) Put(ctx context.Context, key kv.Key, v Value, w Write) (Written, error) {
 	w.Blind = w.Blind || w.hasETag() || w.IfNoneMatch == "*" // the condition selects the values to replace
-	readsUntil := c.readsBeforePutUntil.find(key.Bucket)
-	if !w.letsNodeRead() || len(v.Data) > largeBody || c.cfg.Now().UnixNano() < readsUntil.Load() {
-		return c.putWithContext(ctx, key, v, w)
-	}
-	req := c.newPutRequest(key, v, w)
-	req.query.Set("overwrite", "read")
-	done, err := c.sendWrite(ctx, req)
-	refused, ok := errors.AsType[*Error](err)
-	if !ok || CodeOf(err) != kv.CodeContextRequired && CodeOf(err) != kv.CodeBadRequest { // the second comes from release 0.8
-		return done, err
-	}
-	if refused.Outcome == kv.Unknown {
-		w.WriteID = refused.WriteID
-	}
-	if done, err = c.putWithContext(ctx, key, v, w); err == nil {
-		readsUntil.Store(c.cfg.Now().Add(refusalPause).UnixNano())
-	} else if refused.Outcome == kv.Unknown {
-		markOutcomeUnknown(err)
-	}
-	return done, err
-}
-
-// letsNodeRead reports whether a put needs a causal context, and its options allow the node to read that from a majority.
-func (w Write) letsNodeRead() bool {
-	return w.needsContext() && !w.needsOwnRead() && w.N == 0 && w.IfMatch == "" && w.WriteID.IsZero() && !w.KeepTTL
-}
-
-// putWithContext stores v, after reading the key's causal context if w needs one.
-func (c *Client) putWithContext(ctx context.Context, key kv.Key, v Value, w Write) (Written, error) {
 	w, err := c.withContext(ctx, "put", key, w)
 	if err != nil && !IsNotFound(err) {
 		return Written{}, err

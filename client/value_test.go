@@ -138,7 +138,7 @@ func TestQueries(t *testing.T) {
 	}
 }
 
-// A write that reads the key first must use the context of that read.
+// A write without a causal context must first read the key, and then use the context of that read.
 func TestWriteReadsItsContext(t *testing.T) {
 	put := func(c *Client, w Write) (Written, error) { return c.Put(t.Context(), key, Value{}, w) }
 	del := func(c *Client, w Write) (Written, error) { return c.Delete(t.Context(), key, w) }
@@ -152,10 +152,10 @@ func TestWriteReadsItsContext(t *testing.T) {
 		methods []string
 		context string
 	}{
-		{"put", put, Write{R: "all"}, []step{value}, []string{"HEAD", "PUT"}, "seen"},
-		{"put over siblings", put, Write{R: "all"}, []step{{status: 300, header: "X-Starling-Context: both"}}, []string{"HEAD", "PUT"}, "both"},
-		{"put of a deleted key", put, Write{R: "all"}, []step{gone}, []string{"HEAD", "PUT"}, "gone"},
-		{"put of a new key", put, Write{R: "all"}, []step{{status: 404}}, []string{"HEAD", "PUT"}, ""},
+		{"put", put, Write{}, []step{value}, []string{"HEAD", "PUT"}, "seen"},
+		{"put over siblings", put, Write{}, []step{{status: 300, header: "X-Starling-Context: both"}}, []string{"HEAD", "PUT"}, "both"},
+		{"put of a deleted key", put, Write{}, []step{gone}, []string{"HEAD", "PUT"}, "gone"},
+		{"put of a new key", put, Write{}, []step{{status: 404}}, []string{"HEAD", "PUT"}, ""},
 		{"put with a context", put, Write{Context: "mine"}, nil, []string{"PUT"}, "mine"},
 		{"blind put", put, Write{Blind: true}, nil, []string{"PUT"}, ""},
 		{"overwriting put", put, Write{Overwrite: true}, nil, []string{"PUT"}, ""},
@@ -163,11 +163,11 @@ func TestWriteReadsItsContext(t *testing.T) {
 		{"delete with r", del, Write{R: "all"}, []step{value}, []string{"HEAD", "DELETE"}, "seen"},
 		{"delete with a context", del, Write{Context: "mine"}, nil, []string{"DELETE"}, "mine"},
 		{"delete of a missing key", del, Write{}, []step{{status: 412}, gone}, []string{"DELETE", "HEAD"}, ""},
-		{"put whose read fails", put, Write{R: "all"}, []step{{status: 400}, {status: 400}}, []string{"HEAD", "GET"}, ""},
+		{"put whose read fails", put, Write{}, []step{{status: 400}, {status: 400}}, []string{"HEAD", "GET"}, ""},
 		{
 			"put whose read succeeds at last",
 			put,
-			Write{R: "all"},
+			Write{},
 			[]step{{status: 500}, {status: 500}, {status: 500}, {status: 200, header: "X-Starling-Context: seen"}},
 			[]string{"HEAD", "HEAD", "HEAD", "HEAD", "PUT"},
 			"seen",
@@ -208,7 +208,7 @@ func TestHeadFailureIsExplained(t *testing.T) {
 	seen := step{status: 200, body: "milk", header: "X-Starling-Context: seen"}
 	operations := map[string]func(*Client) error{
 		"head":   func(c *Client) error { _, err := c.Head(t.Context(), key, Read{}); return err },
-		"put":    func(c *Client) error { _, err := c.Put(t.Context(), key, Value{}, Write{R: "all"}); return err },
+		"put":    func(c *Client) error { _, err := c.Put(t.Context(), key, Value{}, Write{}); return err },
 		"delete": func(c *Client) error { _, err := c.Delete(t.Context(), key, Write{R: "all"}); return err },
 	}
 	for op, do := range operations {

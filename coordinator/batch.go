@@ -154,7 +154,8 @@ func (b *batch) completeQuery(r *Request) bool {
 	}
 	differ = differ || len(r.Query.Items) > 0
 	if b.queries.IsSlow && r.Query.Atomic {
-		votes := read.Votes{Key: r.Query.Key, Need: quorum.Exactly(r.fetched.Need), AskedAt: b.queries.AskedAt, EarlyHolder: r.fetched.EarlyHolder}
+		need := quorum.Exactly(r.fetched.Need)
+		votes := read.Votes{Key: r.Query.Key, Need: need, AskedAt: b.queries.AskedAt, EarlyHolder: r.fetched.EarlyHolder}
 		if b.co.reader.NeedsConfirmation(votes, &found) {
 			b.confirmQuery(r, votes, found, differ)
 			return true

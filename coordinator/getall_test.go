@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -131,7 +130,7 @@ func TestGetAllLeavesUncertainReads(t *testing.T) {
 		for _, n := range owners[1:] {
 			n.setFault(nodeFault{reject: errConnLost})
 		}
-		owners[0].putError(Put{Key: key, Value: []byte("uncommitted"), Overwrite: true})
+		_ = owners[0].putError(Put{Key: key, Value: []byte("uncommitted"), Overwrite: true})
 		if got, _ := owners[0].getAll(Get{Key: key}); got[0].Done {
 			t.Errorf("a write that only the home has stored: %+v", got[0].Result)
 		}
@@ -157,48 +156,5 @@ func TestGetAllPassesSilentNode(t *testing.T) {
 		if left == 0 {
 			t.Error("no read was sent to the silent node")
 		}
-	})
-}
-
-// A put with AsIfRead leaves the same values as a read and a put with its context, whichever replica has missed the earlier writes.
-func TestPutAsIfRead(t *testing.T) {
-	for missing := range 3 {
-		runWorld(t, 3, func(w *world) {
-			owners := w.owners(key)
-			owners[missing].setFault(nodeFault{refused: true})
-			owners[(missing+1)%3].mustPut(putOf("a"))
-			owners[(missing+2)%3].mustPut(putOf("b"))
-			w.sleep(time.Minute)
-			for _, n := range owners {
-				n.setFault(nodeFault{queue: 10 * time.Millisecond}) // both puts read before either is stored
-			}
-			var running sync.WaitGroup
-			for i, value := range []string{"c", "d"} {
-				running.Go(func() {
-					p := Put{Key: key, Value: []byte(value), Overwrite: true, AsIfRead: true, WriteID: w.writeID(), FirstAttempt: true}
-					if _, err := owners[i].Put(context.Background(), p); err != nil {
-						t.Error(err)
-					}
-				})
-			}
-			running.Wait()
-			w.sleep(time.Second)
-			owners[2].checkRead("c", "d")
-		})
-	}
-}
-
-func TestPutAsIfReadNeedsMajorities(t *testing.T) {
-	runWorld(t, 4, func(w *world) {
-		p := Put{Key: key, Value: []byte("v"), Overwrite: true, AsIfRead: true}
-		for _, o := range []Options{{W: One}, {Sloppy: true}, {R: All}} {
-			w.checkError(w.nodes[0].putError(withOptions(p, o)), kv.CodeContextRequired, kv.NotApplied, "read the key")
-		}
-		for _, n := range w.nodes { // one of them forwards the write
-			n.mustPut(withOptions(p, Options{R: One, W: All}))
-		}
-		w.nodes[0].pool.OldestRelease = func() release.Number { return release.V08 }
-		w.checkError(w.nodes[0].putError(p), kv.CodeContextRequired, kv.NotApplied, "0.9")
-		w.nodes[0].checkRead("v")
 	})
 }

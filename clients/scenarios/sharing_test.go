@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
-	"net/http"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -43,6 +42,7 @@ func TestSharedConnections(t *testing.T) {
 		"kill":        (*sharingRun).checkKill,
 		"revocation":  (*sharingRun).checkRevocation,
 		"large value": (*sharingRun).checkLargeValues,
+		"late put":    (*sharingRun).checkAbandonedPut,
 		"default put": (*sharingRun).checkDefaultPut,
 	}
 	if runsPreviousRelease(t, nodes[0].Listen) {
@@ -333,29 +333,32 @@ func (r *sharingRun) checkDefaultPut() {
 	})
 	r.run(putValue(key, "last"))
 	r.run(getValue(key, "last"))
-	r.run(putValue("fresh", "v"))
-	clustertest.Await(r.T, "the relay has seen the put", func() bool { return through.hasCarried("/fresh?overwrite=read") })
-	sent := slices.DeleteFunc(slices.Clone(through.count().shared), func(s string) bool { return !strings.Contains(s, "/fresh") })
-	if len(sent) != 1 {
-		r.Errorf("a put has sent %q", sent)
-	}
 	r.expectOneConnection(through)
+}
+
+// A put waits in a paused node until its caller gives up. It must not replace the caller's next value when that node resumes.
+func (r *sharingRun) checkAbandonedPut() {
+	defer r.nodes[0].Signal(syscall.SIGCONT)
+	through := r.connectAndShare(false, 1)[0]
+	abandoned := putValue("k", "abandoned")
+	abandoned.arguments["deadline"], abandoned.want = 1, object{"error": "canceled"}
+	pauseNode(r.T, r.nodes[0])
+	r.run(abandoned)
+	r.connect(false, r.nodes[1].Listen)
+	r.run(putValue("k", "later"))
+	r.nodes[0].Signal(syscall.SIGCONT)
+	r.connectAndShare(false, 1)
+	if r.run(getFromAll("k", "later")); !through.hasCarried("/k ") {
+		r.Error("the abandoned put has not reached the paused node")
+	}
 }
 
 func (r *sharingRun) checkNginx() { r.checkRefusal(startNginx(r.T, plainNginx, r.nodes[0].Listen)) }
 
-// A node of release 0.8 also refuses the put in one request, and the client remembers that.
-func (r *sharingRun) checkPreviousRelease() {
-	through := r.checkRefusal(r.nodes[0].Listen)
-	through.update(func(c *relayCounts) { c.ordinary = nil })
-	r.run(putValue("k", "v"))
-	if sent := through.count().ordinary; len(sent) != 2 || strings.HasPrefix(sent[0], http.MethodPut) {
-		r.Errorf("a put has sent %q", sent)
-	}
-}
+func (r *sharingRun) checkPreviousRelease() { r.checkRefusal(r.nodes[0].Listen) }
 
 // checkRefusal checks that all calls succeed at a target that refuses the greeting, and that the client does not insist.
-func (r *sharingRun) checkRefusal(target string) *relay {
+func (r *sharingRun) checkRefusal(target string) {
 	r.Helper()
 	through := r.connect(false, target)[0]
 	clustertest.Await(r.T, "the client has sent a greeting", func() bool {
@@ -366,5 +369,4 @@ func (r *sharingRun) checkRefusal(target string) *relay {
 	if c := through.count(); c.greetings != 1 || c.accepted > 0 || len(c.shared) > 0 {
 		r.Errorf("%d of %d greetings were accepted, and the client has sent %d frames", c.accepted, c.greetings, len(c.shared))
 	}
-	return through
 }

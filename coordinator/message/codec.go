@@ -116,7 +116,6 @@ const (
 	isFirstAttempt               // [Put.FirstAttempt], which a home does not need
 	hasDeadline                  // [Put.Expires] follows the attempts
 	renewsKey                    // [Put.RenewsKey]
-	isAsIfRead                   // [Put.AsIfRead], which release 0.8 does not know
 	firstUnknownWriteFlag
 )
 
@@ -130,9 +129,6 @@ func appendWriteFlags(dst []byte, p *Put, toHome bool) []byte {
 	}
 	if p.RenewsKey {
 		flags |= renewsKey
-	}
-	if p.AsIfRead {
-		flags |= isAsIfRead
 	}
 	at := len(dst)
 	if dst = append(dst, flags); len(p.Token.Attempts) > 0 {
@@ -151,7 +147,6 @@ func readWriteFlags(rd *wire.Reader, p *Put) (attempts []vclock.Attempt) {
 	flags := rd.Byte()
 	rd.RejectIf(flags >= firstUnknownWriteFlag)
 	p.Overwrite, p.FirstAttempt, p.RenewsKey = flags&replacesAll != 0, flags&isFirstAttempt != 0, flags&renewsKey != 0
-	p.AsIfRead = flags&isAsIfRead != 0
 	if flags&replacesAttempts != 0 {
 		attempts = vclock.ReadAttempts(rd)
 	}

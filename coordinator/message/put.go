@@ -37,10 +37,7 @@ type Put struct {
 	// Overwrite replaces all values that the coordinating replica finds, regardless of Token. If W is a strict majority, it
 	// also replaces all that a majority has acknowledged.
 	Overwrite bool
-	// AsIfRead gives an overwrite the outcome of a read followed by a put with that read's context: concurrent writes remain
-	// as siblings. Where the two could differ, the write is refused with [kv.CodeContextRequired].
-	AsIfRead bool
-	WriteID  kv.WriteID
+	WriteID   kv.WriteID
 	// FirstAttempt promises that this write is not a retry: no earlier attempt with this WriteID can have
 	// been applied. A busy key therefore accepts it even if it has forgotten IDs that are as old.
 	FirstAttempt bool

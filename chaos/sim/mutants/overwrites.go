@@ -314,7 +314,7 @@ func availabilityBugs() []plantedBug {
 			name: "a write is refused because concurrent overwrites have left siblings", breaks: staysWritable,
 			pkg: "./chaos/sim", test: "TestConcurrentOverwritesIgnoreSiblingLimit",
 			file: "coordinator/internal/write/assign.go",
-			old:  "if a.isMajorityOverwrite() && !a.AsIfRead {",
+			old:  "if a.isMajorityOverwrite() {",
 			new:  "if false {",
 		},
 	}

@@ -7,7 +7,6 @@ from ._encoding import check_conditions, decode_name, format_duration, format_pa
 from ._errors import StarlingError, report_remainder
 from ._feed import Watcher
 from ._handles import Handle, Runner, iteration, operation
-from ._messages import MAX_SMALL_BODY
 from ._options import DeleteOptions, Duration, GetOptions, ListOptions, PutOptions, RequestOptions, UpdateOptions, WriteOptions
 from ._properties import BucketInfo, Properties, encode_properties, parse_bucket
 from ._runners import Items, Resolve, Steps
@@ -27,8 +26,7 @@ from ._values import (
 )
 
 _MAX_UPDATE_ROUNDS = 16
-_ALL_VALUES = "*"  # The context in the error of a write that had none. A repetition with None would replace nothing.
-_NEEDS_READ = {"context_required": 428, "bad_request": 400}  # How a node refuses overwrite=read. The second comes from release 0.8.
+_ALL_VALUES = "*"  # The context in the error of a delete that had none. A repetition with None would delete nothing.
 
 
 class BaseBucket[R: Runner](Handle[R]):
@@ -57,42 +55,14 @@ class BaseBucket[R: Runner](Handle[R]):
     def put(self, key: str, value: Storable, **options: Unpack[PutOptions]) -> Steps[Written]:
         """Store a value.
 
-        Without a context, this replaces every value that a read of the key finds, including values that the caller has
+        Without a context, this reads the key and replaces every value that it finds, including values that the caller has
         never seen. To change a value based on its content, use update.
         """
         value = expand_value(value)
-        is_repetition = options.get("context") == _ALL_VALUES
-        if is_repetition:
-            del options["context"]
         is_exclusive = options.get("exclusive") or options.get("if_none_match") == "*"
-        if "context" in options or options.get("overwrite") or is_exclusive or _has_etag(options):
-            return (yield from self._write(key, value, options))
-        if _lets_node_read(value, options, is_repetition) and self.name not in self._transport.read_before_put:
-            return (yield from self._put_in_one_request(key, value, options))
-        return (yield from self._read_and_put(key, value, options))
-
-    def _put_in_one_request(self, key: str, value: Value, options: Mapping[str, Any]) -> Steps[Written]:
-        """Let the node read the values to replace. If it refuses, read them here."""
-        try:
-            return (yield from self._write(key, value, {**options, "overwrite": "read"}, fallback_codes=tuple(_NEEDS_READ)))
-        except StarlingError as error:
-            error.context = _ALL_VALUES
-            if (error.code, error.status) not in _NEEDS_READ.items():
-                raise
-            open_id = error.write_id if error.outcome == "unknown" else None
-        try:
-            done = yield from self._read_and_put(key, value, {**options, "write_id": open_id} if open_id else options)
-        except StarlingError as error:
-            if open_id:  # An attempt without a response may be applied, even if the key could not be read.
-                error.outcome, error.context = "unknown", error.context if error.write_id else _ALL_VALUES
-                error.write_id = open_id
-            raise
-        self._transport.read_before_put.add(self.name)
-        return done
-
-    def _read_and_put(self, key: str, value: Value, options: Mapping[str, Any]) -> Steps[Written]:
-        context = (yield from self._read_before_write(key, options, "*")).headers.get(CONTEXT)
-        return (yield from self._write(key, value, {**options, "context": context}))
+        if not ("context" in options or options.get("overwrite") or is_exclusive or _has_etag(options)):
+            options["context"] = (yield from self._read_before_write(key, options, "*")).headers.get(CONTEXT)
+        return (yield from self._write(key, value, options))
 
     @operation
     def delete(self, key: str, **options: Unpack[DeleteOptions]) -> Steps[Written]:
@@ -252,7 +222,7 @@ class BaseBucket[R: Runner](Handle[R]):
         The condition keeps a key without a value unchanged, with its expiry. A node recognizes an applied write before it checks that.
         """
         try:
-            return (yield from self._write(key, None, {**options, "if_match": "*"}, has_fallback=True, fallback_codes=("precondition",)))
+            return (yield from self._write(key, None, {**options, "if_match": "*"}, has_fallback=True))
         except StarlingError as error:
             if error.outcome == "not_applied" and error.code in ("precondition", *SHORTFALLS):
                 return None
@@ -269,13 +239,10 @@ class BaseBucket[R: Runner](Handle[R]):
             error.outcome = "unknown"
             raise
 
-    def _write(
-        self, key: str, value: Value | None, options: Mapping[str, Any], has_fallback: bool = False, fallback_codes: tuple[str, ...] = ()
-    ) -> Steps[Written]:
+    def _write(self, key: str, value: Value | None, options: Mapping[str, Any], has_fallback: bool = False) -> Steps[Written]:
         """Store a value, or delete if it is None."""
         check_conditions(options)
-        call = Call("DELETE", format_path("kv", self.name, key), options, write="header")
-        call.has_fallback, call.fallback_codes = has_fallback, fallback_codes
+        call = Call("DELETE", format_path("kv", self.name, key), options, write="header", has_fallback=has_fallback)
         if value:
             call.method, call.body, call.headers = "PUT", to_bytes(value.data), format_value_headers(value)
         reply = yield from self._transport.send(call)
@@ -284,14 +251,6 @@ class BaseBucket[R: Runner](Handle[R]):
         count = int(reply.headers.get("x-starling-siblings", 1 if value else 0))
         holds = tuple(kinds.replace(",", " ").split()) if (kinds := reply.headers.get("x-starling-holds")) else ()
         return Written(reply.headers.get(CONTEXT), reply.etag, count, call.write_id, holds)
-
-
-def _lets_node_read(value: Value, options: Mapping[str, Any], is_repetition: bool) -> bool:
-    """Report whether a put may use overwrite=read. The node then reads from a majority, whatever the options say."""
-    return (
-        options.keys().isdisjoint(("r", "sloppy", "n", "if_match", "if_none_match")) and (is_repetition or not options.get("write_id"))
-        and options.get("w") in (None, "quorum", "all") and len(to_bytes(value.data)) <= MAX_SMALL_BODY
-    )
 
 
 def _has_etag(options: Mapping[str, Any]) -> bool:

@@ -19,7 +19,7 @@ class StarlingError(Exception):
     write_id: str | None = None
     """Pass this ID as write_id to repeat the write safely, for up to two minutes."""
     context: str | None = None
-    """The causal context that the write was sent with, or "*" for a write that replaces all values. A repetition must send the same one."""
+    """The causal context that the write was sent with, or "*" for a delete of all values. A repetition must send the same one."""
     requests: list[int] = field(default_factory=list)
     """The indexes of the requests that made an atomic batch fail."""
     attempts: int = 0

@@ -16,7 +16,6 @@ from ._clock import Clock
 from ._confirm import Effects, WriteEffect, classify_answer, classify_failure, needs_confirmation
 from ._encoding import decode_name, drop_none, format_header, format_parameter, format_path, is_fragile_path, to_seconds
 from ._errors import StarlingError, parse_error
-from ._expiring import ExpiringSet
 from ._messages import CONNECT_TIMEOUT, MAX_SMALL_BODY, Headers, NetworkError, Request
 from ._pool import Endpoint, Pool
 from ._process import ProcessLock
@@ -38,7 +37,6 @@ _MAX_UPLOAD_TIME = 120  # The lifetime of a write ID.
 # These paths lead to no route, unless a proxy resolves dot segments or merges slashes, as nginx does if its proxy_pass has a path.
 _PATH_PROBES = "x%2F..%2Flivez", "%2Flivez"
 _PATH_CHECK_INTERVAL = 60
-_READ_BEFORE_PUT_TIME = 60
 _DERIVED_TOKEN_PREFIX = "sd_"
 _KEY_ROUTES = frozenset({"kv", "counter", "set", "hash", "zset", "expire"})  # Shared connections serve these, for one key.
 _encode_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False).encode
@@ -80,8 +78,6 @@ class Call:
     is_listing: bool = False
     has_fallback: bool = False
     """Says that the caller has another way if the condition fails or too few replicas reply, so that waiting would only delay it."""
-    fallback_codes: tuple[str, ...] = ()
-    """After these errors the caller continues in another way, under the same write ID, so it need not wait for an open attempt."""
 
     tried: list[Endpoint] = field(default_factory=list)
     retries: list[Effects] | None = None
@@ -252,7 +248,6 @@ class Transport:
             raise ValueError("attempts must be at least 1")
         self.attempts = attempts
         self.clock = Clock()
-        self.read_before_put = ExpiringSet(_READ_BEFORE_PUT_TIME)  # The buckets that have refused a put without a context.
         self._pool = pool
         self._tokens = _Tokens(token)
         self._discovery = discovery
@@ -391,7 +386,7 @@ class Transport:
             if isinstance(outcome, Reply):
                 return is_first or not outcome.refuses_write()
             is_first_refused |= is_first and isinstance(outcome, StarlingError) and outcome.outcome == "not_applied"
-            if not is_first and isinstance(outcome, StarlingError) and outcome.code in call.fallback_codes:
+            if call.has_fallback and not is_first and isinstance(outcome, StarlingError) and outcome.code == "precondition":
                 return True
             # The failure of a write decides nothing, because the other attempt may be applied.
             return not backup or is_conclusive(outcome, call.is_read)

@@ -65,58 +65,14 @@ class ClientTest(unittest.TestCase):
         self.assert_fails(lambda: bucket.put("k", "v", context=None), "not_ready", "not_applied")
         self.assert_headers("x-starling-attempt", *"123123")
 
-    def describe_puts(self) -> str:
-        return " ".join(request.method + "+read" * (request.url.query.get("overwrite") == "read") for request in self.sent)
-
-    def test_put_is_one_request_unless_its_options_need_a_read(self) -> None:
-        simple: list[dict[str, Any]] = [{}, {"w": "all", "ttl": 5, "sync": False}, {"w": "quorum", "write_id": None}]
-        for options in simple:
-            self.connect(Response(204)).put("k", bytes(32768), **options)
-            self.assertEqual(self.describe_puts(), "PUT+read", options)
-        others: list[dict[str, Any]] = [
-            {"r": "all"}, {"sloppy": True}, {"n": 3}, {"w": 2}, {"if_match": "*"}, {"if_none_match": '"e"'}, {"write_id": "id"},
-        ]
-        for value, options in [("é" * 16385, {}), *(("v", options) for options in others)]:
-            self.connect(found(), Response(204)).put("k", value, **options)
-            self.assertEqual(self.describe_puts(), "GET PUT", options)
-            self.assert_headers("x-starling-context", None, "c")
-
-    def test_put_reads_first_for_a_minute_after_a_refusal(self) -> None:
-        done = Response(204)
-        for refusal in failure(428, "context_required"), failure(400, "bad_request"):
-            bucket = self.connect(refusal, found(), failure(400, "bad_request"), refusal, found(), done, found(), done, done, done)
-            self.assert_fails(partial(bucket.put, "k", "v"), "bad_request", "not_applied")
-            bucket.put("k", "v")
-            bucket.put("k", "v")
-            self.client.bucket("other").put("k", "v")
-            with mock.patch("time.monotonic", return_value=time.monotonic() + 61):
-                bucket.put("k", "v")
-            self.assertEqual(self.describe_puts(), "PUT+read GET PUT PUT+read GET PUT GET PUT PUT+read PUT+read")
-            self.assertEqual({request.headers.get("x-starling-attempt") for request in self.sent}, {"1", None})
-
-    def test_refused_put_keeps_its_id_and_its_doubt_after_a_lost_response(self) -> None:
-        refusal = failure(428, "context_required")
-        write_id = self.connect(LOST, refusal, found(), Response(204)).put("k", "v").write_id
-        self.assert_headers("x-starling-write-id", write_id, write_id, None, write_id)
-        self.assert_headers("x-starling-attempt", "1", "2", None, None)
-        for fallback, context in ([failure(403, "lacks_role")], "*"), ([found(), failure(413, "too_large")], "c"):
-            with self.assertRaises(StarlingError) as caught:
-                self.connect(LOST, refusal, *fallback).put("k", "v")
-            error, write_id = caught.exception, self.sent[0].headers["x-starling-write-id"]
-            self.assertEqual((error.outcome, error.write_id, error.context), ("unknown", write_id, context))
-
-    def test_failed_put_is_repeated_as_the_same_request(self) -> None:
-        bucket = self.connect(LOST, Response(204), attempts=1)
-        with self.assertRaises(StarlingError) as caught:
-            bucket.put("k", "v")
-        bucket.put("k", "v", write_id=caught.exception.write_id, context=caught.exception.context)
-        self.assertEqual(self.describe_puts(), "PUT+read PUT+read")
-        self.assert_headers("x-starling-write-id", *[caught.exception.write_id] * 2)
-        self.assert_headers("x-starling-context", None, None)
+    def test_lone_value_in_the_form_of_siblings_has_the_default_type(self) -> None:
+        listed = Response(300, json={"siblings": [{"value": "dg=="}]}, headers={"x-starling-context": "c"})
+        value = self.connect(listed).get_one("k")
+        self.assertEqual((value.data, value.content_type), (b"v", "application/octet-stream"))
 
     def test_write_id_is_a_uuid_of_version_7_with_the_current_time(self) -> None:
         bucket = self.connect(*[Response(204)] * 50)
-        for text in (str(bucket.put("k", "v").write_id) for _ in range(50)):
+        for text in (str(bucket.put("k", "v", overwrite=True).write_id) for _ in range(50)):
             write_id = uuid.UUID(text)
             self.assertEqual((str(write_id), write_id.variant, write_id.version), (text, uuid.RFC_4122, 7))
             self.assertAlmostEqual(write_id.time / 1000, time.time(), delta=60)

@@ -202,14 +202,6 @@ class AsyncSteeringTest(MockCluster):
         self.assertLess(self.now - self.began, 2.1)
 
     @in_virtual_time
-    async def test_put_falls_back_to_a_read_without_waiting_for_its_first_attempt(self) -> None:
-        await self.connect()
-        self.latency["a"], self.replies["b"] = math.inf, mock.Mock(side_effect=[failure(428, "context_required"), Response(204)])
-        write_id = (await self.bucket.put("k", "v")).write_id
-        self.assert_elapsed(1)
-        self.assertEqual([r.request.headers.get("x-starling-write-id") for r in self.find()], [write_id, write_id, None, write_id])
-
-    @in_virtual_time
     async def test_batch_with_a_refused_id_waits_for_the_first_attempt(self) -> None:
         await self.connect()
         refusal = {"status": 409, "error": {"code": "write_id_expired", "message": "", "outcome": "not_applied"}}
@@ -430,7 +422,8 @@ class SyncSteeringTest(MockCluster):
 
     def test_every_kind_of_request_leaves_a_silent_node(self) -> None:
         requests: dict[str, Callable[[], object]] = {
-            "get": lambda: self.bucket.get("k"), "put": lambda: self.bucket.put("k", "v"), "delete": lambda: self.bucket.delete("k"),
+            "get": lambda: self.bucket.get("k"), "put": lambda: self.bucket.put("k", "v", context=None),
+            "delete": lambda: self.bucket.delete("k"),
             "exclusive": lambda: self.bucket.put("k", "v", exclusive=True), "if_match": lambda: self.bucket.put("k", "v", if_match='"e"'),
             "batch": lambda: self.client.batch([Put("b", "k", "v")]), "atomic": lambda: self.client.atomic([Put("b", "k", "v")]),
         }
@@ -444,7 +437,7 @@ class SyncSteeringTest(MockCluster):
 
     def test_write_leaves_two_silent_nodes(self) -> None:
         self.connect(silent="ab")
-        write_id = self.bucket.put("k", "v").write_id
+        write_id = self.bucket.put("k", "v", context=None).write_id
         self.assertEqual((self.list_nodes(), self.list_headers("x-starling-attempt")), ("abc", ["1", "2", "3"]))
         self.assertEqual(self.list_headers("x-starling-write-id"), [write_id] * 3)
 
@@ -467,13 +460,13 @@ class SyncSteeringTest(MockCluster):
         self.connect(attempts=2)
         self.addCleanup(is_over.set)
         self.replies["b"] = hold
-        self.bucket.put("k", "v")
+        self.bucket.put("k", "v", context=None)
         self.assertEqual((self.list_nodes(), self.list_headers("x-starling-attempt")), ("aba", ["1", "2", "3"]))
 
     def test_token_function_runs_in_the_callers_thread_during_a_race(self) -> None:
         self.connect(token=lambda: str(threading.get_ident()), allow_token_over_http=True)
         self.replies["b"] = mock.Mock(side_effect=[failure(401, "no_access"), Response(204)])
-        self.bucket.put("k", "v")
+        self.bucket.put("k", "v", context=None)
         self.assertEqual(self.list_headers("authorization"), [f"Bearer {threading.get_ident()}"] * 3)
 
     def test_steering_can_be_turned_off(self) -> None:

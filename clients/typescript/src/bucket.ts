@@ -8,7 +8,6 @@ import {
 } from "./options.js";
 import { fetchPages } from "./paging.js";
 import { type BucketInfo, encodeProperties, type NewProperties, parseBucket } from "./properties.js";
-import { LARGE_BODY } from "./steering.js";
 import { backoffDelay, sleep } from "./time.js";
 import { CONTEXT, isShortfall, LONG_TIMEOUT, type Reply, type Request, type Transport } from "./transport.js";
 import {
@@ -17,13 +16,12 @@ import {
 } from "./values.js";
 
 const MAX_UPDATE_ROUNDS = 16;
-/** The context in the error of a put or delete that had none. A repetition with undefined would replace nothing. */
+/** The context in the error of a delete that had none. A repetition with undefined would delete nothing. */
 const ALL_VALUES = "*";
 /** With this header, the response to a read has no body. Unlike with HEAD, errors still have theirs. */
 const WITHOUT_BODY = { "if-none-match": "*" };
 
 type WriteRequest = Pick<Request, "method" | "body" | "query" | "headers" | "hasFallback">;
-type PutRequest = WriteRequest & { body: Uint8Array };
 
 interface ListingJSON {
   keys: Text[];
@@ -59,14 +57,11 @@ export class Bucket {
   }
 
   /**
-   * Stores a value. Without `context`, it replaces every value that a read of the key would find, including values that the caller
+   * Stores a value. Without `context`, it reads the key and replaces every value that it finds, including values that the caller
    * has never seen. To change a value based on its content, use `update`.
    */
   async put(key: string, value: Value, options: PutOptions = {}): Promise<Written> {
     checkOptions("a put", options);
-    if (options.context !== ALL_VALUES) return await this.#put(key, value, options);
-    options = { ...options };
-    delete options.context;
     return this.#put(key, value, options);
   }
 
@@ -75,43 +70,11 @@ export class Bucket {
     checkConditions(options);
     const full = expandValue(value);
     const { blind, exclusive, overwrite, ttl } = options;
+    if (!("context" in options || blind || exclusive || overwrite || options.ifNoneMatch === "*" || hasETag(options))) {
+      options = { ...options, context: parseVersion(await this.#readBeforeWrite(key, options, WITHOUT_BODY)).context };
+    }
     const query = expires ? { exclusive, expires } : { exclusive, ttl: formatDuration(ttl) };
-    const request: PutRequest = { method: "PUT", body: toBytes(full.data), headers: formatValueHeaders(full), query };
-    if ("context" in options || blind || exclusive || overwrite || options.ifNoneMatch === "*" || hasETag(options)) {
-      return await this.#write(key, options, request);
-    }
-    const nodeReads = allowsReadAtNode(options) && request.body.length <= LARGE_BODY && !this.#transport.readFirst.has(this.name);
-    return await (nodeReads ? this.#replaceAtNode(key, options, request) : this.#readAndWrite(key, options, request));
-  }
-
-  async #readAndWrite(key: string, options: PutOptions, request: PutRequest): Promise<Written> {
-    const { context } = parseVersion(await this.#readBeforeWrite(key, options, WITHOUT_BODY));
-    return this.#write(key, { ...options, context }, request);
-  }
-
-  /** Asks the node to read the key and replace what it finds, in one request. If the node refuses that, the client reads the key. */
-  async #replaceAtNode(key: string, options: PutOptions, request: PutRequest): Promise<Written> {
-    let refusal: StarlingError;
-    try {
-      return await this.#write(key, options, { ...request, query: { overwrite: "read", ...request.query } });
-    } catch (error) {
-      if (!(error instanceof StarlingError)) throw error;
-      error.context = ALL_VALUES;
-      // A node of release 0.8 does not know this value of the parameter.
-      const isRefused = error.code === "context_required" || (error.code === "bad_request" && error.status === 400);
-      if (!isRefused) throw error;
-      refusal = error;
-    }
-    // If an earlier attempt may have been applied, only its ID keeps the value from being written twice.
-    const writeId = refusal.outcome === "unknown" ? refusal.writeId : undefined;
-    try {
-      const written = await this.#readAndWrite(key, { ...options, writeId }, request);
-      this.#transport.readFirst.add(this.name);
-      return written;
-    } catch (error) {
-      if (!writeId || !(error instanceof StarlingError)) throw error;
-      throw Object.assign(markUnknown(error), { writeId, context: error.context ?? ALL_VALUES });
-    }
+    return this.#write(key, options, { method: "PUT", body: toBytes(full.data), headers: formatValueHeaders(full), query });
   }
 
   /**
@@ -181,7 +144,7 @@ export class Bucket {
     } catch (error) {
       if (!(error instanceof StarlingError)) throw error;
       if (error.code === "precondition" && error.outcome === "not_applied") return;
-      throw markUnknown(error);
+      throw Object.assign(error, { outcome: "unknown", message: error.message.replace(/not_applied$/, "unknown") });
     }
   }
 
@@ -348,16 +311,6 @@ export class Bucket {
     const reply = await this.#transport.send({ ...request, path: formatPath("expire", this.name, key) });
     return parseTime(reply.json<{ expires: string | null }>("expires").expires);
   }
-}
-
-/** Reports whether a node's read from a majority can replace the client's own read before a put. */
-function allowsReadAtNode({ n, r, w = "quorum", sloppy, ifMatch, ifNoneMatch, writeId }: PutOptions): boolean {
-  return n === undefined && r === undefined && !(sloppy || ifMatch || ifNoneMatch || writeId) && (w === "quorum" || w === "all");
-}
-
-/** Corrects the error of a request that has followed another one with the same write ID and an unknown outcome. */
-function markUnknown(error: StarlingError): StarlingError {
-  return Object.assign(error, { outcome: "unknown", message: error.message.replace(/not_applied$/, "unknown") });
 }
 
 /** A compare-and-swap must get no context, or the cluster would accept it in buckets where several can succeed. */

@@ -12,7 +12,7 @@ export class StarlingError extends Error {
   outcome?: Outcome;
   /** Pass this ID as `writeId` to repeat the write safely, for up to two minutes. */
   writeId?: string;
-  /** The causal context that the write was sent with, or "*" if it replaces all values. A repetition must send the same one. */
+  /** The causal context that the write was sent with, or "*" for a delete of all values. A repetition must send the same one. */
   context?: string;
   /** The indexes of the requests that made an atomic batch fail. */
   requests?: number[];

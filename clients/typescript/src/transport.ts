@@ -6,7 +6,6 @@ import { findNodeSender } from "./node/sender.js";
 import type { ClientOptions, WriteOptions } from "./options.js";
 import { type Endpoint, Pool, type Roster } from "./pool.js";
 import { detectSizeLimit, isFragilePath, PATH_PROBES } from "./proxies.js";
-import { ReadFirstBuckets } from "./readfirst.js";
 import { type History, LARGE_BODY, type Monitor, Steering, type Traits } from "./steering.js";
 import { backoffDelay, Clock, Deadline, Scope, type Signal, sleep } from "./time.js";
 import { isDerived, Tokens } from "./tokens.js";
@@ -66,7 +65,6 @@ export interface Transport {
   readonly clock: Clock;
   readonly attempts: number;
   readonly onRetry: (error: StarlingError) => void;
-  readonly readFirst: ReadFirstBuckets;
   /** Makes the next request call the token function, if this token is still the current one. */
   readonly discardToken: (token: string) => void;
   send(request: Request): Promise<Reply>;
@@ -237,7 +235,6 @@ export class HttpTransport implements Transport {
   readonly clock: Clock;
   readonly attempts: number;
   readonly onRetry: (error: StarlingError) => void;
-  readonly readFirst = new ReadFirstBuckets();
   readonly discardToken = (token: string): void => void this.#tokens.discard(token);
   readonly #fetch: FetchSender;
   readonly #sender: Sender;

@@ -157,7 +157,7 @@ test("clients share one connection, and each call has its own token and response
 test("a canceled call leaves the connection open, and its response reaches nobody", async (t) => {
   const { node, socket, bucket } = await startShared(t);
   const controller = new AbortController();
-  const write = bucket.put("held1", "v", { signal: controller.signal });
+  const write = bucket.put("held1", "v", { overwrite: true, signal: controller.signal });
   const canceled = await node.awaitRequest("held1");
   const read = bucket.getOne("held2");
   const next = await node.awaitRequest("held2");
@@ -173,7 +173,7 @@ test("a declined call uses an ordinary connection within the same attempt", asyn
   const { node, bucket } = await startShared(t);
   const serve = node.handle;
   node.handle = (request) => (request.number ? void request.socket.write(encodeFrame(request.number)) : serve(request));
-  const { writeId } = await bucket.put("k", "v");
+  const { writeId } = await bucket.put("k", "v", { overwrite: true });
   for (const { head, body } of node.requests.slice(-2)) {
     assert.match(head, new RegExp(`x-starling-attempt: 1\r\nx-starling-write-id: ${writeId}\r\n`));
     assert.equal(body.toString(), "v");
@@ -219,7 +219,7 @@ test("a broken connection fails its writes with an unknown outcome, and none is 
   for (const [name, fault] of Object.entries(faults)) {
     await t.test(name, async (t) => {
       const { node, socket, bucket } = await startShared(t);
-      const write = bucket.put("held", "v");
+      const write = bucket.put("held", "v", { overwrite: true });
       fault(await node.awaitRequest("held"));
       await assert.rejects(write, { code: "unreachable", outcome: "unknown" });
       assert.equal(node.takeRoutes(), "s");
@@ -231,7 +231,8 @@ test("a broken connection fails its writes with an unknown outcome, and none is 
 test("a request on a reused ordinary connection that breaks is not sent again", async (t) => {
   const node = await new FakeNode().start(t);
   const bucket = new Client(`${node.url}/db`, { discovery: false, attempts: 1 }).bucket("b");
-  for (const [call, outcome] of [[() => bucket.put("held", "v"), "unknown"], [() => bucket.get("held"), undefined]] as const) {
+  const write = () => bucket.put("held", "v", { overwrite: true });
+  for (const [call, outcome] of [[write, "unknown"], [() => bucket.get("held"), undefined]] as const) {
     await bucket.get("k");
     await setImmediate();
     const known = new Set(node.sockets);
@@ -329,6 +330,8 @@ test("every kind of connection carries the same paths, values and metadata", asy
   const serve = node.handle;
   node.handle = (request) => {
     if (!(request.key in stored)) return serve(request);
+    // A node would otherwise send a value that does not have its encoding, without checking that.
+    assert.match(request.head, /^accept-encoding: gzip, deflate\r$/im);
     const [encoding, data] = stored[request.key];
     request.respond(data, `Content-Encoding: ${encoding}\r\nX-Starling-Meta-A: voilà\r\nX-Starling-Meta-B: 1\r\nx-starling-meta-b: 2\r\n`);
   };
@@ -343,7 +346,7 @@ test("every kind of connection carries the same paths, values and metadata", asy
   for (const each of buckets) {
     await each.put("a%2e b/é", { data: new Uint16Array([1, 0x6162]).subarray(1) as never, meta: { A: " voilà", a: "2" } });
     const { head, body } = node.requests.at(-1)!;
-    assert.match(Buffer.from(head, "latin1").toString(), /\/v1\/kv\/b\/a%252e%20b%2F%C3%A9\?.*x-starling-meta-a: voilà, 2\r\n/s);
+    assert.match(Buffer.from(head, "latin1").toString(), /\/v1\/kv\/b\/a%252e%20b%2F%C3%A9 .*x-starling-meta-a: voilà, 2\r\n/s);
     assert.equal(body.toString(), "ba");
   }
 });

@@ -51,7 +51,7 @@ func (rd *Reader) GetAll(ctx context.Context, gets []*SharedGet, report func(end
 }
 
 // isPlain reports whether the read needs nothing but the merged records of a quorum, within the timeout of shared calls.
-func (g *Get) isPlain(rd *Reader) bool {
+func (g *SharedGet) isPlain(rd *Reader) bool {
 	hasTime := g.Timeout == 0 || g.Timeout >= rd.pool.Defaults.Timeout
 	return hasTime && g.Key.Kind == 0 && g.Session == nil && !g.Exact && !g.Monotonic && !g.Sloppy && g.Hedge == message.HedgeAuto
 }

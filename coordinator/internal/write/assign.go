@@ -72,8 +72,7 @@ func (a *assigner) addVersion(base kv.Record, now time.Time) (next kv.Record, do
 		next = a.keepExpiry(base, live, next, &s)
 		maxSiblings += 2 // the expiries must not take the new version's place
 	}
-	// An overwrite leaves only concurrent values, which it hides and the next one replaces. Limits would only fail it on a busy key.
-	if a.isMajorityOverwrite() && !a.AsIfRead {
+	if a.isMajorityOverwrite() { // it leaves only concurrent values, which the next one replaces, so limits would only fail it on a busy key
 		return next, dot, nil
 	}
 	return next, dot, checkKeyLimits(a.Key, base, next, maxSiblings)

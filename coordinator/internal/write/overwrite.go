@@ -10,7 +10,6 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
-	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -32,34 +31,11 @@ func (in *Request) isMajorityOverwrite() bool {
 	return in.Overwrite && len(in.Ops) == 0 && !in.isAtHome && in.needsMajority()
 }
 
-// checkAsIfRead refuses a write with [message.Put.AsIfRead] unless its pre-read finds all that a read would. That needs a majority
-// overwrite, and an r that is at most a majority. The options must be resolved.
-func (wr *Writer) checkAsIfRead(p *message.Put) error {
-	if !p.AsIfRead {
-		return nil
-	}
-	reason := ""
-	switch {
-	case wr.pool.OldestRelease() < release.V09:
-		reason = "all nodes to run release 0.9"
-	case p.Sloppy || p.W.ByZone() || !p.W.IsMajority(p.N):
-		reason = "a w that is a strict majority, and not per zone"
-	case p.R.ByZone() || p.R.Of(p.N) > quorum.Quorum.Of(p.N):
-		reason = "an r that is at most a majority, and not per zone"
-	default:
-		return nil
-	}
-	return &kv.Error{
-		Code: kv.CodeContextRequired, Outcome: kv.NotApplied,
-		Message: "overwrite=read needs " + reason + ": read the key, and send the context of that response instead",
-	}
-}
-
-// mayHideRivals reports whether the write's value gets the flag of [kv.Record.WithOverwrite]. A context, a condition or AsIfRead
+// mayHideRivals reports whether the write's value gets the flag of [kv.Record.WithOverwrite]. A context or a condition
 // asks for siblings. With its own n or in a linked bucket, a write can miss another that has ended long ago.
 func (in *Request) mayHideRivals() bool {
 	isBlind := (in.isMajorityOverwrite() || in.isMajorityValueChange()) && len(in.Token.Seen) == 0 && in.Condition.IsZero()
-	return isBlind && !in.AsIfRead && !in.Tombstone && in.policy == bucket.Siblings && in.hasBucketN && !in.isLinked
+	return isBlind && !in.Tombstone && in.policy == bucket.Siblings && in.hasBucketN && !in.isLinked
 }
 
 // isRetryableOverwrite reports whether the write is an overwrite that may have several attempts, and has no condition that names

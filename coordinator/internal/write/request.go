@@ -203,9 +203,6 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 		return p, b, message.BadRequest("bucket %s is reserved for a Redis database, so a write needs a majority of the default n replicas: "+
 			"use w=quorum without n or sloppy, or first create the bucket with starling bucket set", p.Key.Bucket)
 	}
-	if err := wr.checkAsIfRead(&p); err != nil {
-		return p, b, err
-	}
 	p.Factors = selectWriteFactors(&p, &b)
 	if err := cmp.Or(p.Validate(), p.CheckExclusive(), p.CheckSession(), wr.pool.AdoptSession(p.Session)); err != nil {
 		return p, b, err

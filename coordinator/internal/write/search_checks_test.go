@@ -11,9 +11,9 @@ import (
 
 // The types of writes, by their effect.
 const (
-	valueKinds     = "POBNTSA"
+	valueKinds     = "POBNTS"
 	dataKinds      = valueKinds + "I"
-	replacingKinds = "ODBNTSA" // these replace whatever they find
+	replacingKinds = "ODBNTS" // these replace whatever they find
 	removingKinds  = "XDL"
 	expiringKinds  = "TEF"
 )
@@ -121,28 +121,12 @@ func (s *search) listDisplaced(h *history, i int) (writes set) {
 	if !w.kind.is(replacingKinds) && (!s.lastWriteWins || !w.kind.is(valueKinds)) {
 		return h.writesOf(w.context.source.from) &^ (1 << i)
 	}
-	if w.kind.is("A") && !s.lastWriteWins { // like a put with a context, it displaces only what it has read
-		for a := range w.attempts.all {
-			writes |= h.writesOf(h.attempts[a].base.from)
-		}
-		return writes &^ (1 << i) &^ h.selectLater(i)
-	}
 	for j := range h.nWrites {
 		// A delayed attempt may displace a later write unless both have a majority: see docs/guarantees.md. A majority
 		// overwrite in a bucket with siblings never does.
 		isExposed := !h.writes[j].kind.hasMajority() && (s.lastWriteWins || w.kind.is("S"))
 		mayBeLate := w.isRetried() && (!w.kind.hasMajority() || isExposed)
 		if j != i && (mayBeLate || !h.writes[j].after.has(i)) {
-			writes |= 1 << j
-		}
-	}
-	return writes
-}
-
-// selectLater returns the writes that began after write i was acknowledged.
-func (h *history) selectLater(i int) (writes set) {
-	for j := range h.nWrites {
-		if h.writes[j].after.has(i) {
 			writes |= 1 << j
 		}
 	}

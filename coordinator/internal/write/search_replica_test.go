@@ -383,7 +383,7 @@ func (run *attemptRun) buildPut() message.Put {
 	case k.is("B"):
 		p.Value, p.Overwrite = bytes.Repeat([]byte{'b'}, kv.InlineLimit+int(amount)), true
 	default:
-		p.Value, p.Overwrite, p.AsIfRead = value, !k.is("P"), k.is("A")
+		p.Value, p.Overwrite = value, !k.is("P")
 	}
 	if k.is("TU") {
 		p.TTL, p.Expires = message.MinTTL, end

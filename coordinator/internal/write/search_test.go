@@ -29,7 +29,7 @@ var kindNames = map[kind]string{
 	'B': "overwrite with a large value", 'N': "overwrite without an ID", 'T': "overwrite with a TTL",
 	'I': "increment", 'S': "set of a counter", 'E': "expiry", 'F': "later expiry", 'R': "renewal",
 	'L': "lock that is withdrawn", 'M': "new member of a set", 'U': "overwrite with a long TTL", 'C': "delete of a counter",
-	'K': "removal of all members", 'Z': "removal of an empty key's expiry", 'A': "overwrite of what a read returns",
+	'K': "removal of all members", 'Z': "removal of an empty key's expiry",
 }
 
 // is reports whether k is one of the given types, with any w.
@@ -421,9 +421,6 @@ type searchCase struct {
 var searchCases = []searchCase{
 	{"values", options{}, size{"PXODod", 3, 3}, []size{{"PXODod", 3, 4}, {"POo", 3, 5}}},
 	{"majorities", options{hasFastClocks: true}, size{"OD", 3, 4}, []size{{"POD", 3, 5}}},
-	{"puts in one request", options{hasFastClocks: true}, size{"AD", 3, 4}, []size{{"APOD", 3, 5}}},
-	{"overtaken puts in one request", options{isOvertaken: true, hasLateStores: true}, size{"AP", 2, 4}, []size{{"APD", 3, 4}}},
-	{"forgotten puts in one request", options{forgetsIDs: true}, size{"A", 3, 4}, []size{{"AOD", 3, 5}}},
 	{"retried deletes", options{isSequence: true}, size{"OD", 2, 4}, []size{{"ODOD", 4, 6}}},
 	{"contexts", options{hasLateStores: true}, size{"POo", 2, 4}, []size{{"PXOo", 3, 4}}},
 	{"cycles", options{hasFastClocks: true, isConcurrent: true}, size{"o", 3, 6}, nil},

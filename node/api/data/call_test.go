@@ -37,7 +37,7 @@ func TestKeyParams(t *testing.T) {
 		{"ttl=315360000", keyParams{ttl: coordinator.MaxTTL}},
 		{"%6e=%33", keyParams{Options: coordinator.Options{N: 3}}},
 	} {
-		result, err := parseKeyParams([]byte(c.query), putParams)
+		result, err := parseKeyParams([]byte(c.query), writeParams)
 		if err != nil || result != c.want {
 			t.Errorf("%q: got %+v, %v, want %+v", c.query, result, err, c.want)
 		}
@@ -46,7 +46,7 @@ func TestKeyParams(t *testing.T) {
 
 func TestKeyParamsRefuses(t *testing.T) {
 	for _, c := range []struct{ query, message string }{
-		{"x=1", `unknown parameter "x": this route accepts n, r, w, sloppy, timeout, sync, hedge, trace, ttl, overwrite`},
+		{"x=1", `unknown parameter "x": this route accepts n, r, w, sloppy, timeout, sync, hedge, trace, overwrite`},
 		{"N=3", `unknown parameter "N"`},
 		{"monotonic=true", `unknown parameter "monotonic"`},
 		{"&", `unknown parameter ""`},
@@ -79,7 +79,7 @@ func TestKeyParamsRefuses(t *testing.T) {
 		{"n=%zz", "bad percent-encoding"},
 		{"%=1", "bad percent-encoding"},
 	} {
-		_, err := parseKeyParams([]byte(c.query), putParams)
+		_, err := parseKeyParams([]byte(c.query), writeParams)
 		if c.message == "" {
 			if err != nil {
 				t.Errorf("%q: %v", c.query, err)
@@ -98,7 +98,7 @@ func FuzzQuery(f *testing.F) {
 		f.Add([]byte(seed))
 	}
 	f.Fuzz(func(t *testing.T, query []byte) {
-		p, err := parseKeyParams(query, putParams)
+		p, err := parseKeyParams(query, writeParams)
 		if err != nil {
 			return
 		}

@@ -84,8 +84,7 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 	"too_large": {rarely, "The data (413) or the request headers (431) exceed a [limit](limits.md#http-requests).", "No."},
 	"context_required": {
 		rarely, "A delete has no `X-Starling-Context` that identifies a value. Or a write has an ETag in `If-Match` but no context, " +
-			"in a bucket that is not [linearizable](../http.md#linearizable-buckets). " +
-			"Or [`overwrite=read`](http.md#what-an-overwrite-replaces) cannot be used.",
+			"in a bucket that is not [linearizable](../http.md#linearizable-buckets).",
 		"No. Read the key and send the context of the response. A delete can also use `overwrite=true`, and an ETag a linearizable bucket.",
 	},
 	"over_rate": {never, "The access token has exceeded its rate limit.", "Yes, after the time in `Retry-After`."},

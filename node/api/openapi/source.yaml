@@ -83,12 +83,7 @@ paths:
         sibling, unless the bucket uses last write wins. `Content-Type` is stored with the value.
       role: write
       parameters:
-        - [*common, sloppy, *conditions, &writeID [X-Starling-Write-Id, X-Starling-Attempt]]
-        - name: overwrite
-          description: >-
-            `true` replaces all values without a context. `read` has the outcome of a read and a write with its context, so concurrent
-            writes remain as siblings. It fails with 428 unless `w` is a majority and `r` is at most a majority.
-          schema: {type: string, enum: ["true", "false", read]}
+        - [*common, sloppy, *conditions, &writeID [X-Starling-Write-Id, X-Starling-Attempt], overwrite]
         - name: ttl
           description: The value expires after this time, from 1 second to 10 years. A bare number means seconds.
           schema: Duration
@@ -1201,7 +1196,7 @@ components:
         `off`, a write avoids a slow coordinator.
       schema: {type: string, enum: [auto, "off", all]}
     trace: {name: trace, schema: *bool, description: Records a timeline of the request. A derived token cannot request one.}
-    overwrite: {name: overwrite, schema: *bool, description: Removes all values without a context.}
+    overwrite: {name: overwrite, schema: *bool, description: Replaces or removes all values without a context.}
     prefix: {name: prefix, schema: *string, description: Selects only the keys with this prefix.}
     after: {name: after, schema: *string, description: The `next` of the previous page. Decode it first if it is a `base64` object.}
     limit: {name: limit, schema: *pageSize, description: The most entries in the page. The default is 1000.}

@@ -20,8 +20,7 @@ func TestTraceFlag(t *testing.T) {
 		code        int
 		out, stderr string
 	}{
-		{"put carts/ann milk", 0, "stored carts/ann, 4 B\n", `(?s)^PUT carts/ann .*partition.*\nWaited [^\n]+\n$`},
-		{"put carts/ann milk --r all", 0, "stored carts/ann, 4 B\n", `(?s)^HEAD carts/ann .*\nPUT carts/ann .*\nWaited [^\n]+\n$`},
+		{"put carts/ann milk", 0, "stored carts/ann, 4 B\n", `(?s)^HEAD carts/ann .*PUT carts/ann .*partition.*\nWaited [^\n]+\n$`},
 		{"get carts/ann", 0, "milk", `^GET carts/ann at n1 .*: ok in .*\nSTART`},
 		{"delete carts/ann", 0, "deleted carts/ann\n", `^DELETE carts/ann .*\nSTART`},
 		{"get carts/ann", base.ExitNotFound, "", `(?s): not_found in .*\nWaited .*\nstarling: `},
@@ -35,7 +34,7 @@ func TestTraceFlag(t *testing.T) {
 	for _, tt := range []struct {
 		line             string
 		attempts, status int
-	}{{"get carts/bob", 1, 404}, {"put carts/bob tea --r all", 2, 204}, {"get carts/bob", 1, 200}, {"delete carts/bob", 1, 204}} {
+	}{{"get carts/bob", 1, 404}, {"put carts/bob tea", 2, 204}, {"get carts/bob", 1, 200}, {"delete carts/bob", 1, 204}} {
 		r := starling(t, "", strings.Fields(tt.line+" --trace -o json")...)
 		var got datacmd.GetResult
 		err := json.Unmarshal([]byte(r.out), &got)

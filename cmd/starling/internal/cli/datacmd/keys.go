@@ -85,7 +85,7 @@ type PutCmd struct {
 	File      base.RawText      `placeholder:"FILE" help:"Read the value from this file."`
 	Type      string            `placeholder:"TYPE" help:"Content type. Default: guessed from the file name and the content."`
 	Meta      map[string]string `placeholder:"NAME=VALUE" help:"Metadata to store with the value."`
-	Blind     bool              `help:"Send no context. Unless the last write wins, existing values stay as siblings."`
+	Blind     bool              `help:"Do not read the key first. Unless the last write wins, existing values stay as siblings."`
 	Overwrite bool              `help:"Replace all current values, without reading them first."`
 	Exclusive bool              `help:"Write only if the key has no value. Only one concurrent writer succeeds."`
 	TTL       time.Duration     `name:"ttl" placeholder:"TIME" help:"Expire the value after this time: seconds, or a duration such as 30d."`
@@ -93,8 +93,8 @@ type PutCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*PutCmd) Help() string {
-	return `Unless you give --context, --blind or --overwrite, the command replaces the values
-that a read would find, including siblings (values from concurrent writes). The new value
+	return `Unless you give --context, --blind or --overwrite, the command reads the key first and replaces
+the values that it finds, including siblings (values from concurrent writes). The new value
 has only the metadata and the TTL that you give.
 
 Examples:
