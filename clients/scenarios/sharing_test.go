@@ -340,15 +340,15 @@ func (r *sharingRun) checkDefaultPut() {
 func (r *sharingRun) checkAbandonedPut() {
 	defer r.nodes[0].Signal(syscall.SIGCONT)
 	through := r.connectAndShare(false, 1)[0]
-	abandoned := putValue("k", "abandoned")
+	abandoned := putValue("late", "abandoned")
 	abandoned.arguments["deadline"], abandoned.want = 1, object{"error": "canceled"}
 	pauseNode(r.T, r.nodes[0])
 	r.run(abandoned)
 	r.connect(false, r.nodes[1].Listen)
-	r.run(putValue("k", "later"))
+	r.run(putValue("late", "later"))
 	r.nodes[0].Signal(syscall.SIGCONT)
 	r.connectAndShare(false, 1)
-	if r.run(getFromAll("k", "later")); !through.hasCarried("/k ") {
+	if r.run(getFromAll("late", "later")); !through.hasCarried("/late") {
 		r.Error("the abandoned put has not reached the paused node")
 	}
 }
