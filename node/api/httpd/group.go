@@ -9,8 +9,8 @@ import (
 // maxGroupSize limits the reads that share one slot under the concurrency limit, as the commands of a Redis pipeline do.
 const maxGroupSize = 64
 
-// A GroupHandler serves the GET and HEAD requests of one user that have arrived together on a shared connection. They have been authorized and
-// admitted. It must call [Group.End] or [Group.ServeAlone] once for each.
+// A GroupHandler serves the GET and HEAD requests of one user that have arrived together on a shared connection. They have been authorized
+// and admitted. It must call [Group.End] or [Group.ServeAlone] once for each.
 type GroupHandler func(g *Group)
 
 // A Group is the argument of a [GroupHandler]. It is not safe for concurrent use.
