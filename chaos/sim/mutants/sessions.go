@@ -63,8 +63,8 @@ func sessionTokenBugs() []plantedBug {
 			name: "a session keeps its latest token", breaks: readsOwnWrites,
 			pkg: "./client", test: "TestSessionKeepsTheLargestToken",
 			file: "client/session.go",
-			old:  "max(s.token, resp.Header.Get(headerSession))",
-			new:  "resp.Header.Get(headerSession)",
+			old:  "max(s.token, res.header.get(headerSession))",
+			new:  "res.header.get(headerSession)",
 		},
 	}
 }
