@@ -7,9 +7,11 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -251,7 +253,7 @@ func TestSlowCallDelaysNoOther(t *testing.T) {
 }
 
 func TestDeclinedCalls(t *testing.T) {
-	n, store := startNamedValues(t)
+	n, _ := startNamedValues(t)
 	c := n.dial().greet()
 	defer c.Close()
 	c.expectStatuses([]string{
@@ -272,7 +274,13 @@ func TestDeclinedCalls(t *testing.T) {
 	if got := c.callAll(increment(fields), increment(fields[:1])); got[0].status != 0 || !strings.Contains(got[1].body, `"added":1`) {
 		t.Errorf("an increment with a large response got status %d, and the next one %s", got[0].status, got[1].body)
 	}
+}
 
+// The connection must be new, because a call still counts for a moment after its response has been written.
+func TestOpenCallsOfAConnectionAreLimited(t *testing.T) {
+	n, store := startNamedValues(t)
+	c := n.dial().greet()
+	defer c.Close()
 	first := c.start(slices.Repeat([]string{formatPut("/kv/b/slow", "v")}, 1025)...)
 	c.expectFrame(first+1024, 0)
 	close(store.release)
@@ -416,8 +424,15 @@ func TestSharedConnectionWithoutReaderIsBounded(t *testing.T) {
 	n, _ := startNamedValues(t, withLimits(httpd.Limits{Grace: 300 * time.Millisecond, MinRate: 100 << 20}))
 	c, most := n.dial().greet(), int64(0)
 	frames := strings.Repeat(formatFrame(1, formatRequest("GET", "/kv/b/size60000")), 100)
-	for err := error(nil); err == nil; most = max(most, n.server.Usage().HeldBytes) {
-		_, err = io.WriteString(c, frames)
+	var isClosed atomic.Bool
+	go func() { // the memory peaks while a write waits
+		defer isClosed.Store(true)
+		for err := error(nil); err == nil; {
+			_, err = io.WriteString(c, frames)
+		}
+	}()
+	for ; !isClosed.Load(); runtime.Gosched() {
+		most = max(most, n.server.Usage().HeldBytes)
 	}
 	if limit := int64(n.server.Limits().HeldBytes); most == 0 || most > limit+limit/8 {
 		t.Errorf("the responses held %d bytes, and the limit is %d", most, limit)
