@@ -26,6 +26,7 @@ type watchedConn struct {
 	net.Conn
 
 	greetings *atomic.Int32
+	tail      []byte // the end of the earlier reads, because net/http may read the first byte of a request separately
 }
 
 func (l *greetingCounter) Accept() (net.Conn, error) {
@@ -34,12 +35,14 @@ func (l *greetingCounter) Accept() (net.Conn, error) {
 		return nil, err
 	}
 	l.connections.Add(1)
-	return watchedConn{conn, &l.greetings}, nil
+	return &watchedConn{Conn: conn, greetings: &l.greetings}, nil
 }
 
-func (c watchedConn) Read(b []byte) (int, error) {
+func (c *watchedConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	c.greetings.Add(int32(bytes.Count(b[:n], []byte(greeting))))
+	c.tail = append(c.tail, b[:n]...)
+	c.greetings.Add(int32(bytes.Count(c.tail, []byte(greeting))))
+	c.tail = c.tail[max(0, len(c.tail)-len(greeting)+1):]
 	return n, err
 }
 
