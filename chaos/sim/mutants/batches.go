@@ -77,7 +77,8 @@ func groupedGetBugs() []plantedBug {
 		same.plant("grouped gets: a read gets the reply of another", asGet, round, "fetched[f.first+i]", "fetched[i]"),
 		same.plant("grouped gets: different replies count as equal", asGet, getAll, "found.isUnanimous = !differ", "found.isUnanimous = !differ || true"),
 		leaves.plant("grouped gets: a replica that is catching up counts", asGet, round, "got.InSync && ", ""),
-		leaves.plant("grouped gets: a monotonic read writes nothing back", asGet, getAll, "!g.Monotonic && ", ""),
+		leaves.plant("grouped gets: a monotonic read writes nothing back", asGet, getAll,
+			"!g.Monotonic && ", "func() bool { g.Monotonic = false; return true }() && "),
 		leaves.plant("grouped gets: an uncommitted record is shown", "a read shows only committed values", round, "!atomic || ", "true || "),
 	}
 }
