@@ -86,7 +86,7 @@ func (c *Client) roundTrip(ctx context.Context, u *url.URL, req *request) (respo
 	return res, err
 }
 
-// readBody reads r to its end. If r has the expected length, it allocates once and copies nothing. A custom transport may declare a wrong
+// readBody reads r until EOF. If r has the expected length, it allocates once and copies nothing. A custom transport may declare a wrong
 // length, and -1 stands for an unknown one.
 func readBody(r io.Reader, expected int64) ([]byte, error) {
 	if expected > maxResponseBytes {

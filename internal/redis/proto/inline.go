@@ -39,7 +39,7 @@ func (p *Parser) readInlineCommand(b []byte) (bool, error) {
 }
 
 // cutInlineArgument decodes the argument with which text begins. The result overwrites the beginning of text, which is
-// safe because decoding never makes it longer. A quote may open in the middle of an argument, but must close at its end.
+// safe because decoding never makes it longer. A quote may open anywhere, but a closing quote ends the argument.
 func cutInlineArgument(text []byte) (arg, rest []byte, err error) {
 	end := bytes.IndexAny(text, wordEnds+`"'`)
 	if end < 0 {
