@@ -26,6 +26,7 @@ const (
 	BatchGet    BatchOp = "get"
 	BatchPut    BatchOp = "put"
 	BatchDelete BatchOp = "delete"
+	BatchPatch  BatchOp = "patch" // applies a JSON merge patch, in an atomic batch
 	BatchCheck  BatchOp = "check" // only tests its condition, in an atomic batch
 )
 
@@ -34,13 +35,13 @@ const (
 type BatchRequest struct {
 	Op  BatchOp
 	Key Key
-	// Value and ContentEncoding are what a put stores.
+	// Value and ContentEncoding are what a put stores. For a patch, Value.Data is the patch.
 	Value           Value
 	ContentEncoding string
 	// The remaining fields have the same meaning as in [Write]. An atomic batch takes no Context and no WriteID.
 	TTL                  time.Duration
 	Context              string
-	Overwrite            bool
+	Overwrite, Create    bool
 	IfMatch, IfNoneMatch string
 	WriteID              kv.WriteID
 }
@@ -186,6 +187,9 @@ func (c *Client) newBatchRequest(requests []BatchRequest, b Batch) (req request,
 		}
 		req.sendAttempt = req.sendAttempt && r.WriteID.IsZero() // the caller may have used its own ID before
 		hasWrites = hasWrites || r.Op != BatchGet
+		if r.Op == BatchPatch {
+			req.feature = featureBatchPatches
+		}
 	}
 	if !hasWrites {
 		req.writeID, req.hasOwnID, req.sendAttempt = kv.WriteID{}, false, false
@@ -233,11 +237,12 @@ func deriveWriteID(id kv.WriteID, i int) kv.WriteID {
 	return id
 }
 
-// batchRequestJSON is one request of a batch. The first four fields hold its key, and only the one for its operation is set.
+// batchRequestJSON is one request of a batch. The first five fields hold its key, and only the one for its operation is set.
 type batchRequestJSON struct {
 	Get    string `json:"get,omitzero"`
 	Put    string `json:"put,omitzero"`
 	Delete string `json:"delete,omitzero"`
+	Patch  string `json:"patch,omitzero"`
 	Check  string `json:"check,omitzero"`
 
 	Value       *jsontext.Text    `json:"value,omitzero"`
@@ -247,6 +252,7 @@ type batchRequestJSON struct {
 	TTL         string            `json:"ttl,omitzero"`
 	Context     string            `json:"context,omitzero"`
 	Overwrite   bool              `json:"overwrite,omitzero"`
+	Create      bool              `json:"create,omitzero"`
 	IfMatch     string            `json:"if_match,omitzero"`
 	IfNoneMatch string            `json:"if_none_match,omitzero"`
 	WriteID     string            `json:"write_id,omitzero"`
@@ -256,7 +262,7 @@ type batchRequestJSON struct {
 func (r *BatchRequest) toJSON() batchRequestJSON {
 	out := batchRequestJSON{
 		ContentType: r.Value.ContentType, Encoding: r.ContentEncoding, Meta: r.Value.Meta,
-		Context: r.Context, Overwrite: r.Overwrite, IfMatch: r.IfMatch, IfNoneMatch: r.IfNoneMatch,
+		Context: r.Context, Overwrite: r.Overwrite, Create: r.Create, IfMatch: r.IfMatch, IfNoneMatch: r.IfNoneMatch,
 	}
 	switch key := r.Key.Bucket + "/" + Escape(r.Key.Name); r.Op {
 	case BatchGet:
@@ -265,6 +271,8 @@ func (r *BatchRequest) toJSON() batchRequestJSON {
 		out.Put = key
 	case BatchDelete:
 		out.Delete = key
+	case BatchPatch:
+		out.Patch = key
 	case BatchCheck:
 		out.Check = key
 	}

@@ -131,9 +131,6 @@ const codeNoRoute kv.Code = "no_route"
 // idempotent.
 func (c *Client) doBucketRequest(ctx context.Context, req request, into any) error {
 	if req.path == "" {
-		if err := (kv.Key{Bucket: req.key.Bucket, Name: "any"}).Validate(); err != nil {
-			return &Error{Op: req.op, Key: req.key, Err: err}
-		}
 		req.path = "/buckets/" + req.key.Bucket
 	}
 	req.timeout = bucketTimeout

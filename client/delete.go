@@ -89,10 +89,7 @@ func (c *Client) deleteExisting(ctx context.Context, key kv.Key, w Write) (Writt
 	w.WriteID = refused.WriteID
 	done, err = c.sendWrite(ctx, c.newDeleteRequest(key, w))
 	if failed, ok := errors.AsType[*Error](err); ok && CodeOf(err) != kv.CodePrecondition {
-		failed.Outcome = kv.Unknown
-		if nodeErr := kvError(err); nodeErr != nil {
-			nodeErr.Outcome = kv.Unknown
-		}
+		failed.setOutcome(kv.Unknown)
 	}
 	return done, err
 }

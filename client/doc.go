@@ -12,6 +12,12 @@
 //   - [Client.List] iterates over the keys of a bucket, and [Client.Watch] follows their changes.
 //   - [Client.PutBucket] sets the defaults and limits of a bucket.
 //
+// # Documents
+//
+// [Client.Patch] changes some fields of a JSON document, and [Client.Query] finds documents through an [Index].
+// [Client.Batch] can change several keys atomically, and [Client.DeletePrefix] deletes all keys with a prefix.
+// Every iterator over keys or items has a counterpart that returns one [Page], such as [Client.QueryPage].
+//
 // # Counters and collections
 //
 // The value of a key can be used as a counter ([Client.Counter]). Besides its value, a key can hold a set, a

@@ -40,10 +40,18 @@ func (e *Error) Error() string {
 	if e.Attempts > 1 {
 		parts = append(parts, fmt.Sprintf("after %d attempts, the last at %s", e.Attempts, e.Endpoint))
 	}
-	if e.Outcome == kv.Unknown && CodeOf(e.Err) != kv.CodeWrongKind { // a retry would leave the same collections
+	if e.Outcome == kv.Unknown && !e.WriteID.IsZero() && CodeOf(e.Err) != kv.CodeWrongKind { // a retry would leave the same collections
 		parts = append(parts, "retry it with write id "+e.WriteID.String())
 	}
 	return strings.Join(parts, "; ")
+}
+
+// setOutcome changes the outcome of e, and of the node's error in it.
+func (e *Error) setOutcome(outcome kv.Outcome) {
+	e.Outcome = outcome
+	if nodeErr := kvError(e.Err); nodeErr != nil {
+		nodeErr.Outcome = outcome
+	}
 }
 
 // Unwrap returns Err.

@@ -58,11 +58,11 @@ func (h Hash) Change(ctx context.Context, change HashChange, w Write) (Changed, 
 
 // Get returns the value of a field. If the field does not exist, the error satisfies [IsNotFound].
 func (h Hash) Get(ctx context.Context, field string, r Read) (string, error) {
-	fields, _, err := h.loadPage(ctx, "get", url.Values{"field": {field}}, r)
-	if err != nil || len(fields) == 0 {
+	page, err := h.loadPage(ctx, "get", url.Values{"field": {field}}, r)
+	if err != nil || len(page.Items) == 0 {
 		return "", cmp.Or(err, newMissingItemError(kindHash, h.key, field))
 	}
-	return fields[0].Value, nil
+	return page.Items[0].Value, nil
 }
 
 // Fields returns the values of the named fields. Fields that do not exist are omitted.
@@ -70,9 +70,9 @@ func (h Hash) Fields(ctx context.Context, names []string, r Read) (map[string]st
 	if len(names) == 0 {
 		return map[string]string{}, nil
 	}
-	all, _, err := h.loadPage(ctx, "list", url.Values{"field": names}, r)
-	out := make(map[string]string, len(all))
-	for _, f := range all {
+	page, err := h.loadPage(ctx, "list", url.Values{"field": names}, r)
+	out := make(map[string]string, len(page.Items))
+	for _, f := range page.Items {
 		out[f.Name] = f.Value
 	}
 	return out, err
@@ -80,10 +80,15 @@ func (h Hash) Fields(ctx context.Context, names []string, r Read) (map[string]st
 
 // Items iterates over the fields in span, sorted by name. The iteration stops after an error.
 func (h Hash) Items(ctx context.Context, span Span, r Read) iter.Seq2[Field, error] {
-	return paginate(span, func(page url.Values) ([]Field, jsontext.Text, error) { return h.loadPage(ctx, "list", page, r) })
+	return paginate(span, func(left Span) (Page[Field], error) { return h.ItemsPage(ctx, left, r) })
 }
 
-func (h Hash) loadPage(ctx context.Context, op string, query url.Values, r Read) ([]Field, jsontext.Text, error) {
+// ItemsPage returns one page of [Hash.Items].
+func (h Hash) ItemsPage(ctx context.Context, span Span, r Read) (Page[Field], error) {
+	return h.loadPage(ctx, "list", span.queryParams(), r)
+}
+
+func (h Hash) loadPage(ctx context.Context, op string, query url.Values, r Read) (Page[Field], error) {
 	var result struct {
 		Items map[jsontext.Name]jsontext.Text
 		Next  jsontext.Text
@@ -94,7 +99,7 @@ func (h Hash) loadPage(ctx context.Context, op string, query url.Values, r Read)
 		fields = append(fields, Field{string(name), string(value)})
 	}
 	slices.SortFunc(fields, func(a, b Field) int { return cmp.Compare(a.Name, b.Name) })
-	return fields, result.Next, err
+	return Page[Field]{Items: fields, Next: string(result.Next)}, err
 }
 
 // Count returns the number of fields in the hash.

@@ -5,11 +5,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"iter"
 	"maps"
 	"net/http"
 	"net/url"
-	"strconv"
 
 	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/kv"
@@ -22,8 +20,14 @@ type Number = kv.Number
 // Span selects a range of the items of a collection, which are sorted bytewise by name. The zero Span selects
 // all items.
 type Span struct {
-	After string // start after the item with this name
+	After string // start after the item with this name, or at this [Page.Next]
 	Limit int    // maximum number of items; 0 means no limit
+}
+
+func (s Span) queryParams() url.Values {
+	q := query{}
+	q.setPage(s.After, s.Limit, 0)
+	return url.Values(q)
 }
 
 // Changed is the result of a change to a collection.
@@ -137,11 +141,7 @@ func (c *Client) countItems(ctx context.Context, kind string, key Key, r Read) (
 
 // toTexts converts item names to their JSON form, which can hold any bytes.
 func toTexts(items []string) []jsontext.Text {
-	out := make([]jsontext.Text, len(items))
-	for i, item := range items {
-		out[i] = jsontext.Text(item)
-	}
-	return out
+	return convertItems(items, func(item string) jsontext.Text { return jsontext.Text(item) })
 }
 
 // toJSONMap converts a map to its JSON form. It encodes the map's keys, and converts each value with the
@@ -155,40 +155,3 @@ func toJSONMap[V, J any](values map[string]V, as func(V) J) map[string]J {
 }
 
 func identity[V any](v V) V { return v }
-
-// maxPage is the maximum number of items in one response.
-const maxPage = 1000
-
-// paginate iterates over the range s of a collection's items. The function load fetches one page, and returns
-// its items and the name after which the next page starts, or "" on the last page.
-func paginate[T any](s Span, load func(url.Values) (items []T, next jsontext.Text, err error)) iter.Seq2[T, error] {
-	return func(yield func(T, error) bool) {
-		page, left := url.Values{}, s.Limit
-		if s.After != "" {
-			page.Set("after", s.After)
-		}
-		for {
-			if s.Limit > 0 {
-				page.Set("limit", strconv.Itoa(min(left, maxPage)))
-			}
-			items, next, err := load(page)
-			if err != nil {
-				yield(*new(T), err)
-				return
-			}
-			if left -= len(items); !yieldAll(items, yield) || next == "" || s.Limit > 0 && left <= 0 {
-				return
-			}
-			page.Set("after", string(next))
-		}
-	}
-}
-
-func yieldAll[T any](items []T, yield func(T, error) bool) bool {
-	for _, item := range items {
-		if !yield(item, nil) {
-			return false
-		}
-	}
-	return true
-}

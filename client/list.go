@@ -2,12 +2,12 @@ package client
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"iter"
 	"net/http"
 	"net/url"
 	"slices"
-	"strconv"
 	"time"
 
 	"github.com/starling-kv/starling/internal/base/jsontext"
@@ -19,6 +19,7 @@ import (
 type List struct {
 	Prefix string // list only names with this prefix
 	After  string // list only names that follow this one in the order of the listing
+	Limit  int    // maximum number of keys; 0 means no limit
 	// Siblings restricts the list to keys that have several concurrent values.
 	Siblings bool
 	// N, R and Timeout have the same meaning as in [Read].
@@ -45,9 +46,23 @@ type Coverage struct {
 // it may not reflect keys that are written or deleted in the meantime. The iteration stops after an error. To
 // resume it, call List again with the name of the last key as [List.After].
 func (c *Client) List(ctx context.Context, bucket string, l List) iter.Seq2[Key, error] {
-	return func(yield func(Key, error) bool) {
-		c.listEntries(ctx, bucket, l, "")(func(e Entry, err error) bool { return yield(e.Key, err) })
-	}
+	return paginateList(ctx, bucket, l, c.ListPage)
+}
+
+// ListPage returns one page of [Client.List].
+func (c *Client) ListPage(ctx context.Context, bucket string, l List) (Page[Key], error) {
+	page, err := c.listEntries(ctx, bucket, l, "")
+	return Page[Key]{Items: convertItems(page.Items, func(e Entry) Key { return e.Key }), Next: page.Next}, err
+}
+
+func paginateList[T any](
+	ctx context.Context, bucket string, l List, load func(context.Context, string, List) (Page[T], error),
+) iter.Seq2[T, error] {
+	return paginate(Span{After: l.After, Limit: l.Limit}, func(left Span) (Page[T], error) {
+		page := l
+		page.After, page.Limit = left.After, left.Limit
+		return load(ctx, bucket, page)
+	})
 }
 
 // Entry is a key with its values, as returned by [Client.Scan]. A key that has only collections has no siblings.
@@ -62,36 +77,41 @@ type Entry struct {
 
 // Scan is like [Client.List], but also returns the values of each key.
 func (c *Client) Scan(ctx context.Context, bucket string, l List) iter.Seq2[Entry, error] {
-	return c.listEntries(ctx, bucket, l, "values")
+	return paginateList(ctx, bucket, l, c.ScanPage)
+}
+
+// ScanPage returns one page of [Client.Scan].
+func (c *Client) ScanPage(ctx context.Context, bucket string, l List) (Page[Entry], error) {
+	return c.listEntries(ctx, bucket, l, includeValues)
 }
 
 // ScanMetadata is like [Client.Scan], but leaves out the Data of the values.
 func (c *Client) ScanMetadata(ctx context.Context, bucket string, l List) iter.Seq2[Entry, error] {
-	return c.listEntries(ctx, bucket, l, "metadata")
+	return paginateList(ctx, bucket, l, c.ScanMetadataPage)
 }
 
-func (c *Client) listEntries(ctx context.Context, bucket string, first List, include string) iter.Seq2[Entry, error] {
-	return func(yield func(Entry, error) bool) {
-		for l := first; ; {
-			page, err := c.fetchKeyPage(ctx, bucket, l, include)
-			if err != nil {
-				yield(Entry{}, err)
-				return
-			}
-			for i := range page.Keys {
-				if !yield(page.buildEntry(bucket, i), nil) {
-					return
-				}
-			}
-			if page.Next == "" {
-				return
-			}
-			l.After = string(page.Next)
-		}
+// ScanMetadataPage returns one page of [Client.ScanMetadata].
+func (c *Client) ScanMetadataPage(ctx context.Context, bucket string, l List) (Page[Entry], error) {
+	return c.listEntries(ctx, bucket, l, includeMetadata)
+}
+
+func (c *Client) listEntries(ctx context.Context, bucket string, l List, include string) (Page[Entry], error) {
+	page, err := c.fetchKeyPage(ctx, newListRequest(bucket, l.queryParams(include), l.Timeout), l.isAfterCursor)
+	if l.AnyN != nil {
+		l.AnyN.Unread = slices.Compact(slices.Sorted(slices.Values(slices.Concat(l.AnyN.Unread, page.Unread))))
 	}
+	return page.toEntries(bucket), err
 }
 
 const opList = "list"
+
+// The values of the parameter include.
+const (
+	includeValues   = "values"
+	includeMetadata = "metadata"
+)
+
+var errNoProgress = errors.New("the next page does not start after this one")
 
 // keyPage is one page of the keys of a bucket.
 type keyPage struct {
@@ -99,6 +119,14 @@ type keyPage struct {
 	Entries []objectJSON    `json:"entries"`
 	Next    jsontext.Text   `json:"next"` // the next page starts after this name; empty on the last page
 	Unread  []string        `json:"unread"`
+}
+
+func (p *keyPage) toEntries(bucket string) Page[Entry] {
+	entries := make([]Entry, len(p.Keys))
+	for i := range entries {
+		entries[i] = p.buildEntry(bucket, i)
+	}
+	return Page[Entry]{Items: entries, Next: string(p.Next)}
 }
 
 func (p *keyPage) buildEntry(bucket string, i int) Entry {
@@ -113,27 +141,23 @@ func (p *keyPage) buildEntry(bucket string, i int) Entry {
 	return e
 }
 
-func (c *Client) fetchKeyPage(ctx context.Context, bucket string, l List, include string) (p keyPage, err error) {
-	req := request{
-		op: opList, method: http.MethodGet, key: kv.Key{Bucket: bucket}, path: "/kv/" + bucket,
-		query: l.queryParams(include), timeout: attemptTimeout(l.Timeout),
+func newListRequest(bucket string, params url.Values, timeout time.Duration) request {
+	return request{
+		op: opList, method: http.MethodGet, key: kv.Key{Bucket: bucket}, path: "/kv/" + bucket, query: params, timeout: attemptTimeout(timeout),
 	}
-	// only the bucket name matters here, so any key name will do
-	if err := (kv.Key{Bucket: bucket, Name: "-"}).Validate(); err != nil {
-		return keyPage{}, &Error{Op: req.op, Key: req.key, Err: err}
-	}
+}
+
+// fetchKeyPage sends a listing or a query. It fails unless advances accepts the cursor of the next page.
+func (c *Client) fetchKeyPage(ctx context.Context, req request, advances func(next string) bool) (p keyPage, err error) {
 	res, err := c.do(ctx, req)
 	if err != nil {
 		return keyPage{}, err
 	}
-	if err = res.decodeJSON(&p); err == nil && p.Next != "" && !l.isAfterCursor(string(p.Next)) {
-		err = fmt.Errorf("the next page does not start after %q", l.After)
+	if err = res.decodeJSON(&p); err == nil && p.Next != "" && !advances(string(p.Next)) {
+		err = errNoProgress
 	}
 	if err != nil {
 		return keyPage{}, &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("read the list of keys: %w", err)}
-	}
-	if l.AnyN != nil {
-		l.AnyN.Unread = slices.Compact(slices.Sorted(slices.Values(slices.Concat(l.AnyN.Unread, p.Unread))))
 	}
 	return p, nil
 }
@@ -150,13 +174,12 @@ func (l List) queryParams(include string) url.Values {
 	q.setCommon(l.N, false, l.Timeout)
 	q.set("r", l.R, l.R != "")
 	q.set("prefix", l.Prefix, l.Prefix != "")
-	q.set("after", l.After, l.After != "")
+	q.setPage(l.After, l.Limit, l.Page)
 	q.set("start", l.Start, l.Start != "")
 	q.set("end", l.End, l.End != "")
 	q.set("order", "desc", l.Reverse)
 	q.set("include", include, include != "")
 	q.set("siblings", "true", l.Siblings)
 	q.set("any_n", "true", l.AnyN != nil)
-	q.set("limit", strconv.Itoa(l.Page), l.Page != 0)
 	return url.Values(q)
 }

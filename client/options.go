@@ -85,6 +85,8 @@ type Write struct {
 	// Items makes [Client.Delete] remove the whole key without reading it first: its value, and all elements
 	// of its set, hash and sorted set.
 	Items bool
+	// Create makes [Client.Patch] create a key that has no value.
+	Create bool
 	// IfMatch and IfNoneMatch make the write conditional. Each is an ETag or "*", which the key's values must
 	// or must not match. A put with IfNoneMatch "*" is an Exclusive write.
 	//
@@ -147,6 +149,7 @@ func (w Write) queryParams() url.Values {
 	q.set("overwrite", "true", w.Overwrite)
 	q.set("exclusive", "true", w.Exclusive)
 	q.set("items", "true", w.Items)
+	q.set("create", "true", w.Create)
 	q.set("ttl", w.TTL.String(), w.TTL != 0)
 	return url.Values(q)
 }

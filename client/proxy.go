@@ -82,7 +82,7 @@ func (a response) checkOrigin(req *request) *kv.Error {
 		return nil
 	}
 	e := &kv.Error{Code: kv.CodeBadRequest, Message: "unexpected response: check that the address leads to Starling: " + a.errorText()}
-	if req.isWrite() && a.status != http.StatusNotFound {
+	if req.hasOutcome() && a.status != http.StatusNotFound {
 		e.Outcome = kv.Unknown
 	}
 	return e
@@ -107,9 +107,9 @@ func (a response) isForeign(req *request) bool {
 func lacksFieldsOfPath(body []byte, path string) bool {
 	switch {
 	case strings.HasPrefix(path, "/buckets"), path == derivePath:
-		return !hasAnyField(body, "bucket", "buckets", "token")
+		return !hasAnyField(body, "bucket", "buckets", "token", "indexes", "name")
 	case strings.HasPrefix(path, "/kv/"):
-		return !hasAnyField(body, "keys", "entries")
+		return !hasAnyField(body, "keys", "entries", "deleted")
 	case strings.HasPrefix(path, "/watch/"):
 		return !hasAnyField(body, "events", "cursor")
 	}

@@ -43,6 +43,7 @@ type request struct {
 	sendAttempt bool          // whether to send the attempt number in a header
 	hasOwnID    bool          // whether the client generates writeID
 	hasFallback bool          // whether the caller has another way if the condition fails or too few replicas reply
+	feature     *feature      // set if nodes of release 0.8 refuse the request
 	timer       *time.Timer   // ends the current attempt
 	flight      *flight       // the current attempt, if the rules for silent nodes apply to it
 	backup      *backup       // set if other attempts may start beside the current one
@@ -53,10 +54,13 @@ type request struct {
 }
 
 func (r *request) validate() error {
-	if r.path != "" {
-		return nil
+	switch {
+	case r.path == "":
+		return errors.Join(r.key.Validate(), r.header.validate())
+	case strings.HasPrefix(r.path, "/kv/"), strings.HasPrefix(r.path, "/buckets/"):
+		return kv.Key{Bucket: r.key.Bucket, Name: "-"}.Validate() // only the bucket name matters here
 	}
-	return errors.Join(r.key.Validate(), r.header.validate())
+	return nil
 }
 
 // targetURL returns the URL of the request at the endpoint base.
@@ -81,6 +85,9 @@ func (r *request) clone() *request {
 }
 
 func (r *request) isWrite() bool { return r.hasOwnID || !r.writeID.IsZero() }
+
+// hasOutcome reports whether the request changes keys. A delete by prefix does that without a write ID.
+func (r *request) hasOutcome() bool { return r.isWrite() || r.op == opDeletePrefix }
 
 // isFirstAttempt reports whether the current attempt tells the node that it repeats nothing.
 func (r *request) isFirstAttempt() bool { return r.header.get(headerAttempt) == "1" }
@@ -226,6 +233,7 @@ func (c *Client) sendAndUpdateHealth(ctx context.Context, e *endpoint, req *requ
 		c.pool.markResponded(e, now, 0)
 		return res, nil
 	}
+	req.feature.explainRefusal(failure)
 	switch {
 	// After a failed key listing, or an error about one key, the node can still serve other requests.
 	case req.op == opList, failure.Code != kv.CodeOverloaded && failure.Code != kv.CodeNotReady:
@@ -298,7 +306,7 @@ func (r *attemptLog) recordFailure(req *request, e *endpoint, status int, err er
 	}
 	r.tried[e] = v
 	r.last, r.endpoint = err, e.base.String()
-	if !req.isWrite() {
+	if !req.hasOutcome() {
 		return
 	}
 	if errors.Is(err, errSilent) {
@@ -329,7 +337,7 @@ func (r *attemptLog) abortError(err error) error {
 }
 
 func (r *attemptLog) toError(req *request, err error) error {
-	if req.isWrite() && r.outcome == "" {
+	if req.hasOutcome() && r.outcome == "" {
 		r.outcome = kv.NotApplied
 	}
 	return &Error{

@@ -69,6 +69,11 @@ func (s *Session) Update(ctx context.Context, key Key, change func(Object) (Valu
 	return s.client.Update(s.attachTo(ctx), key, change, w)
 }
 
+// Patch is [Client.Patch] in the session.
+func (s *Session) Patch(ctx context.Context, key Key, patch []byte, w Write) (Patched, error) {
+	return s.client.Patch(s.attachTo(ctx), key, patch, w)
+}
+
 // Batch is [Client.Batch] in the session. Its requests count as concurrent.
 func (s *Session) Batch(ctx context.Context, requests []BatchRequest, b Batch) ([]BatchResult, error) {
 	return s.client.Batch(s.attachTo(ctx), requests, b)

@@ -44,18 +44,20 @@ func (s Set) Has(ctx context.Context, item string, r Read) (bool, error) {
 
 // Items iterates over the items in span, in bytewise order. The iteration stops after an error.
 func (s Set) Items(ctx context.Context, span Span, r Read) iter.Seq2[string, error] {
-	return paginate(span, func(page url.Values) ([]string, jsontext.Text, error) {
-		var result struct {
-			Items []jsontext.Text
-			Next  jsontext.Text
-		}
-		err := s.client.queryKind(ctx, kindSet, "list", s.key, page, r, &result)
-		items := make([]string, len(result.Items))
-		for i, item := range result.Items {
-			items[i] = string(item)
-		}
-		return items, result.Next, err
-	})
+	return paginate(span, func(left Span) (Page[string], error) { return s.ItemsPage(ctx, left, r) })
+}
+
+// ItemsPage returns one page of [Set.Items].
+func (s Set) ItemsPage(ctx context.Context, span Span, r Read) (Page[string], error) {
+	var result struct {
+		Items []jsontext.Text
+		Next  jsontext.Text
+	}
+	if err := s.client.queryKind(ctx, kindSet, "list", s.key, span.queryParams(), r, &result); err != nil {
+		return Page[string]{}, err
+	}
+	items := convertItems(result.Items, func(item jsontext.Text) string { return string(item) })
+	return Page[string]{Items: items, Next: string(result.Next)}, nil
 }
 
 // Count returns the number of items in the set.

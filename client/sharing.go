@@ -208,7 +208,7 @@ func (r *request) appendHead(b []byte, host, token string) []byte {
 	if token != "" {
 		b = appendStrings(b, "\r\nAuthorization: ", token)
 	}
-	if r.method == http.MethodPut || r.method == http.MethodPost {
+	if r.method == http.MethodPut || r.method == http.MethodPost || r.method == http.MethodPatch {
 		b = strconv.AppendInt(append(b, "\r\nContent-Length: "...), int64(len(r.body)), 10)
 	}
 	return append(b, "\r\n\r\n"...)

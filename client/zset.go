@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"iter"
-	"maps"
 	"net/url"
 	"strconv"
 
@@ -36,6 +35,7 @@ type ZSetChange struct {
 type Scores struct {
 	From, To *float64 // inclusive bounds on the score; nil means unbounded
 	Highest  bool     // return the highest scores first
+	After    string   // the [Page.Next] of the same range
 	Limit    int      // maximum number of items; 0 means no limit
 }
 
@@ -79,13 +79,28 @@ func (z ZSet) Score(ctx context.Context, item string, r Read) (float64, error) {
 
 // Items iterates over the items in span, sorted by name. The iteration stops after an error.
 func (z ZSet) Items(ctx context.Context, span Span, r Read) iter.Seq2[Scored, error] {
-	return paginate(span, z.pageLoader(ctx, nil, r))
+	return paginate(span, func(left Span) (Page[Scored], error) { return z.ItemsPage(ctx, left, r) })
+}
+
+// ItemsPage returns one page of [ZSet.Items].
+func (z ZSet) ItemsPage(ctx context.Context, span Span, r Read) (Page[Scored], error) {
+	return z.loadPage(ctx, span.queryParams(), r)
 }
 
 // ByScore iterates over the items that s selects, sorted by score and then by name. The iteration stops after
 // an error.
 func (z ZSet) ByScore(ctx context.Context, s Scores, r Read) iter.Seq2[Scored, error] {
-	chosen := url.Values{"by": {"score"}}
+	return paginate(Span{After: s.After, Limit: s.Limit}, func(left Span) (Page[Scored], error) {
+		page := s
+		page.After, page.Limit = left.After, left.Limit
+		return z.ByScorePage(ctx, page, r)
+	})
+}
+
+// ByScorePage returns one page of [ZSet.ByScore].
+func (z ZSet) ByScorePage(ctx context.Context, s Scores, r Read) (Page[Scored], error) {
+	chosen := Span{After: s.After, Limit: s.Limit}.queryParams()
+	chosen.Set("by", "score")
 	for name, bound := range map[string]*float64{"from": s.From, "to": s.To} {
 		if bound != nil {
 			chosen.Set(name, strconv.FormatFloat(*bound, 'g', -1, 64))
@@ -94,28 +109,23 @@ func (z ZSet) ByScore(ctx context.Context, s Scores, r Read) iter.Seq2[Scored, e
 	if s.Highest {
 		chosen.Set("order", "desc")
 	}
-	return paginate(Span{Limit: s.Limit}, z.pageLoader(ctx, chosen, r))
+	return z.loadPage(ctx, chosen, r)
 }
 
-// pageLoader returns a function that loads one page of the sorted set's items, using the given query
-// parameters.
-func (z ZSet) pageLoader(ctx context.Context, chosen url.Values, r Read) func(url.Values) ([]Scored, jsontext.Text, error) {
-	return func(page url.Values) ([]Scored, jsontext.Text, error) {
-		maps.Copy(page, chosen)
-		var result struct {
-			Items []struct {
-				Item  jsontext.Text
-				Score float64
-			}
-			Next jsontext.Text
-		}
-		err := z.client.queryKind(ctx, kindZSet, "list", z.key, page, r, &result)
-		items := make([]Scored, len(result.Items))
-		for i, item := range result.Items {
-			items[i] = Scored{string(item.Item), item.Score}
-		}
-		return items, result.Next, err
+func (z ZSet) loadPage(ctx context.Context, query url.Values, r Read) (Page[Scored], error) {
+	type scoredJSON struct {
+		Item  jsontext.Text
+		Score float64
 	}
+	var result struct {
+		Items []scoredJSON
+		Next  jsontext.Text
+	}
+	if err := z.client.queryKind(ctx, kindZSet, "list", z.key, query, r, &result); err != nil {
+		return Page[Scored]{}, err
+	}
+	items := convertItems(result.Items, func(s scoredJSON) Scored { return Scored{string(s.Item), s.Score} })
+	return Page[Scored]{Items: items, Next: string(result.Next)}, nil
 }
 
 // Count returns the number of items in the sorted set.
