@@ -77,6 +77,9 @@ func (c *Coordinator) Mutate(ctx context.Context, e Mutation) (MutationResult, e
 	return c.finishMutation(ctx, e, done, err)
 }
 
+// OldestRelease returns the oldest release in the cluster.
+func (c *Coordinator) OldestRelease() release.Number { return c.pool.OldestRelease() }
+
 // MarksTTL reports whether the TTL of a new value ends only that value. It is false while a node runs release 0.8.
 func (c *Coordinator) MarksTTL() bool { return c.pool.OldestRelease() >= release.V09 }
 

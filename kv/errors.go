@@ -41,6 +41,7 @@ const (
 	CodeWriteIDReused   Code = "write_id_reused"   // the write id was already used for a different value
 	CodeNotNumber       Code = "not_number"        // an increment found a non-numeric value, or is out of range
 	CodeWrongKind       Code = "wrong_kind"        // the key holds a different data type than the request expects
+	CodeTaken           Code = "taken"             // another key has the same value in a unique index
 	CodeQuorumUnreached Code = "quorum_unreached"  // too few replicas replied successfully
 	CodeTimeout         Code = "timeout"           // the request's timeout expired
 	CodeStale           Code = "stale"             // too few replicas have all the writes that the request's causal context covers

@@ -133,7 +133,7 @@ func (d *interceptor) List(ctx context.Context, l coordinator.List) (coordinator
 func (d *interceptor) sendAtomic(ctx context.Context, b atomicbatch.Batch) ([]coordinator.GetResult, error) {
 	methods := [...]string{
 		atomicbatch.Get: http.MethodGet, atomicbatch.Check: http.MethodHead,
-		atomicbatch.Put: http.MethodPut, atomicbatch.Delete: http.MethodDelete,
+		atomicbatch.Put: http.MethodPut, atomicbatch.Delete: http.MethodDelete, atomicbatch.Patch: http.MethodPatch,
 	}
 	for _, r := range b.Requests {
 		if err := d.injectedError(methods[r.Verb], r.Key); err != nil {

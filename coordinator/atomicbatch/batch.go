@@ -30,6 +30,7 @@ const (
 	Check       // only tests the condition
 	Put         // replaces all values
 	Delete      // removes all values
+	Patch       // applies Value to the key's document, as a JSON merge patch
 )
 
 // Request is the part of a batch that concerns one key.
@@ -37,8 +38,9 @@ type Request struct {
 	Verb      Verb
 	Key       kv.Key
 	Condition coordinator.Condition
+	Create    bool // a patch treats a missing value as an empty object
 
-	// The remaining fields describe the value of a put.
+	// The remaining fields describe the value of a put. A patch has only Value.
 	Value       []byte
 	ContentType string
 	Meta        []kv.Meta // sorted by name
@@ -55,23 +57,25 @@ type Batch struct {
 	Requests     []Request
 	WriteID      kv.WriteID
 	FirstAttempt bool // see [coordinator.Put]
+	Patches      PatchOptions
 }
 
 // Sender starts batches. It is safe for concurrent use.
 type Sender struct{ Coordinator *coordinator.Coordinator }
 
-// Send runs a batch at the home of its keys. For a batch of gets, it returns the result of each. The error is a
-// [kv.Error].
+// Send runs a batch at the home of its keys. For a batch of gets, it returns the result of each. For
+// [PatchOptions.ReturnsDocument] it returns the patched document, unless an earlier attempt has stored that. The error is a [kv.Error].
 func (s Sender) Send(ctx context.Context, b Batch) ([]coordinator.GetResult, error) {
 	c, seen := s.Coordinator, make(map[kv.Key]bool, len(b.Requests))
 	for i := range b.Requests {
 		r := &b.Requests[i]
-		if err := cmp.Or(r.checkPlace(&b.Requests[0], seen), r.checkBucket(c, b.Options)); err != nil {
-			return nil, BlameRequest(err, i)
+		if err := cmp.Or(r.checkPlace(&b.Requests[0], seen), r.checkBucket(c, b.Options), r.checkPatch(c)); err != nil {
+			return nil, b.blameRequest(err, i)
 		}
 		seen[r.Key] = true
 	}
-	p := coordinator.Procedure{Options: b.Options, Key: b.Requests[0].Key.Log(), Body: encodeRequests(b.Requests)}
+	requests := encodeRequests(b.Requests)
+	p := coordinator.Procedure{Options: b.Options, Key: b.Requests[0].Key.Log(), Body: b.appendPatchOptions(requests)}
 	// Reads take no write ID, because only a reply without one may be larger than a record.
 	if b.Requests[0].Verb == Get {
 		reply, err := c.Run(ctx, p)
@@ -85,7 +89,27 @@ func (s Sender) Send(ctx context.Context, b Batch) ([]coordinator.GetResult, err
 	if err != nil {
 		return nil, err
 	}
-	return nil, b.interpretReply(p.Body, reply)
+	v, document, ok := decodeVerdict(reply, len(b.Requests))
+	if !ok || v.checksum != kv.Checksum(requests) {
+		return nil, errIDReused
+	}
+	if err := b.explainVerdict(v); err != nil || len(document) == 0 {
+		return nil, err
+	}
+	return decodeResults(document, 1)
+}
+
+var errIDReused = &kv.Error{
+	Code: kv.CodeWriteIDReused, Outcome: kv.NotApplied,
+	Message: "the write id was already used for another request: use a new id for a new request",
+}
+
+// blameRequest is [BlameRequest], except for the batch of a PATCH, whose client knows of no list of requests.
+func (b *Batch) blameRequest(err error, i int) error {
+	if b.Patches.ReturnsDocument {
+		return err
+	}
+	return BlameRequest(err, i)
 }
 
 // BlameRequest returns err as the error of a batch that was refused because of its i-th request.
@@ -123,21 +147,26 @@ func (r *Request) checkBucket(c *coordinator.Coordinator, o coordinator.Options)
 	if err := cmp.Or(b.LinkMode().CheckFeatures(r.Key.Bucket, bucket.AtomicBatches), err); err != nil {
 		return err
 	}
+	if !b.HasHomes && r.Verb == Patch {
+		return message.BadRequest("a patch requires a linearizable bucket: run starling bucket set %s --home", r.Key.Bucket)
+	}
 	if !b.HasHomes {
 		return message.BadRequest("an atomic batch requires a linearizable bucket: run starling bucket set %s --home", r.Key.Bucket)
 	}
 	return put.CheckHome(&b, c.Defaults().N)
 }
 
-// interpretReply returns nil if the reply says that the writes in body are stored.
-func (b *Batch) interpretReply(body, reply []byte) error {
-	failed, ok := decodeVerdict(body, reply, len(b.Requests))
-	incomplete := slices.DeleteFunc(slices.Clone(failed), func(i int) bool { return !ok || !b.Requests[i].deletesKey() })
+// explainVerdict returns nil if the verdict says that the batch's writes are stored.
+func (b *Batch) explainVerdict(v verdict) error {
+	failed := v.failed
+	incomplete := slices.DeleteFunc(slices.Clone(failed), func(i int) bool { return !b.Requests[i].deletesKey() })
 	switch {
-	case !ok:
+	case v.refusal != patchAllowed:
+		return b.blameRequest(v.refusal.toError(b.Requests[failed[0]].Key), failed[0])
+	case len(failed) > 0 && b.Patches.ReturnsDocument:
 		return &kv.Error{
-			Code: kv.CodeWriteIDReused, Outcome: kv.NotApplied,
-			Message: "the write id was already used for another request: use a new id for a new batch",
+			Code: kv.CodePrecondition, Outcome: kv.NotApplied,
+			Message: "the key does not meet If-Match or If-None-Match, so it was not patched: read the key again",
 		}
 	case len(incomplete) > 0:
 		return &kv.Error{

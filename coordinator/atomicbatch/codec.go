@@ -2,6 +2,7 @@ package atomicbatch
 
 import (
 	"encoding/binary"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -20,11 +21,31 @@ func encodeRequests(all []Request) []byte {
 	return wire.AppendList([]byte{bodyTag}, all, func(dst []byte, r Request) []byte {
 		dst = message.AppendCondition(kv.AppendKey(append(dst, byte(r.Verb)), r.Key), r.Condition)
 		dst = message.AppendMeta(wire.AppendString(wire.AppendBytes(dst, r.Value), r.ContentType), r.Meta)
-		return binary.AppendUvarint(dst, uint64(r.TTL))
+		if dst = binary.AppendUvarint(dst, uint64(r.TTL)); r.Verb == Patch {
+			dst = wire.AppendBool(dst, r.Create)
+		}
+		return dst
 	})
 }
 
-func decodeRequests(body []byte) ([]Request, error) {
+// appendPatchOptions completes the body of a batch, which begins with its encoded requests.
+func (b *Batch) appendPatchOptions(dst []byte) []byte {
+	if !slices.ContainsFunc(b.Requests, isPatch) {
+		return dst
+	}
+	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(b.Patches.MaxValue)), uint64(b.Patches.TokenMaxValue))
+	return wire.AppendBool(dst, b.Patches.ReturnsDocument)
+}
+
+// receivedBatch is a decoded body.
+type receivedBatch struct {
+	requests []Request
+	patches  PatchOptions
+	checksum uint64 // of the encoded requests
+	size     int
+}
+
+func decodeBatch(body []byte) (receivedBatch, error) {
 	rd := wire.NewReader(body)
 	rd.Version(bodyTag)
 	all := wire.ReadList(rd, 1, coordinator.MaxOps, func() Request {
@@ -32,27 +53,46 @@ func decodeRequests(body []byte) ([]Request, error) {
 			Verb: Verb(rd.Byte()), Key: kv.ReadKey(rd), Condition: message.ReadCondition(rd),
 			Value: rd.Bytes(rd.Len()), ContentType: rd.String(rd.Len()), Meta: message.ReadMeta(rd), TTL: time.Duration(rd.Uvarint()),
 		}
-		rd.RejectIf(r.Verb > Delete)
+		rd.RejectIf(r.Verb > Patch)
+		r.Create = r.Verb == Patch && rd.Bool()
 		return r
 	})
 	rd.RejectIf(len(all) == 0)
-	return all, rd.Finish("atomic batch")
+	b := receivedBatch{requests: all, checksum: kv.Checksum(body[:len(body)-rd.Len()]), size: len(body)}
+	if slices.ContainsFunc(all, isPatch) {
+		b.patches = PatchOptions{MaxValue: int(rd.Uvarint()), TokenMaxValue: int(rd.Uvarint()), ReturnsDocument: rd.Bool()}
+	}
+	return b, rd.Finish("atomic batch")
 }
 
-// encodeVerdict returns the reply to a batch of writes: a checksum of its body, which reveals a reused write ID, and the
-// indexes of the false conditions. The group's log record keeps many such replies, so they must be short.
-func encodeVerdict(body []byte, failed []int) []byte {
-	return wire.AppendList(binary.BigEndian.AppendUint64(nil, kv.Checksum(body)), failed, func(dst []byte, i int) []byte {
+// verdict is the reply to a batch of writes. The group's log record keeps many such replies, so they must be short.
+type verdict struct {
+	checksum uint64       // of the encoded requests; reveals a reused write ID
+	failed   []int        // the indexes of the false conditions, or of the first refused patch
+	refusal  patchRefusal // encoded only for a batch with a patch
+}
+
+func (v verdict) encode(hasPatch bool) []byte {
+	dst := wire.AppendList(binary.BigEndian.AppendUint64(nil, v.checksum), v.failed, func(dst []byte, i int) []byte {
 		return binary.AppendUvarint(dst, uint64(i))
 	})
+	if hasPatch {
+		dst = append(dst, byte(v.refusal))
+	}
+	return dst
 }
 
-// decodeVerdict reads what encodeVerdict writes. ok is false if the reply belongs to another request.
-func decodeVerdict(body, reply []byte, requests int) (failed []int, ok bool) {
+// decodeVerdict returns a reply's verdict, and the encoded document that may follow. ok is false if the reply cannot belong to a
+// batch with the given number of requests.
+func decodeVerdict(reply []byte, requests int) (v verdict, document []byte, ok bool) {
 	rd := wire.NewReader(reply)
-	rd.RejectIf(rd.Uint64() != kv.Checksum(body))
-	failed = wire.ReadList(rd, 1, requests, func() int { return rd.Count(0, requests-1) })
-	return failed, rd.Close() == nil
+	v.checksum = rd.Uint64()
+	v.failed = wire.ReadList(rd, 1, requests, func() int { return rd.Count(0, requests-1) })
+	if rd.Len() > 0 {
+		v.refusal = patchRefusal(rd.Byte())
+	}
+	rd.RejectIf(int(v.refusal) >= len(patchErrors) || (v.refusal != patchAllowed && len(v.failed) == 0))
+	return v, reply[len(reply)-rd.Len():], rd.Err() == nil
 }
 
 // appendResult appends the parts of a read's result that the response to a batch shows.

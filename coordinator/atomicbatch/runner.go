@@ -10,8 +10,13 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// maxReadBytes limits the reply to a batch of gets.
+// maxReadBytes limits the reply to a batch of gets, and the documents that a batch of several patches reads.
 const maxReadBytes = 8 << 20
+
+var errReadsTooMuch = &kv.Error{
+	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
+	Message: fmt.Sprintf("an atomic batch may read or patch at most %d MiB: name fewer keys", maxReadBytes>>20),
+}
 
 // No further batch joins a commit that would then exceed these numbers of keys, or of bytes in requests and replies.
 const (
@@ -39,18 +44,22 @@ func (r Runner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) (r
 	}
 	c := commit{txn: t}
 	for i, body := range bodies {
-		requests, err := decodeRequests(body)
-		if i > 0 && !c.hasRoomFor(requests, len(body)) {
+		b, err := decodeBatch(body)
+		if i > 0 && !c.hasRoomFor(b.requests, b.size) {
 			break
 		}
 		if err == nil {
-			err = c.addBatch(ctx, requests, body)
+			err = c.addBatch(ctx, &b)
 		}
 		if err != nil {
 			return nil, err
 		}
 	}
-	return c.replies, c.storeChanges(ctx)
+	if err := c.storeChanges(ctx); err != nil {
+		return nil, err
+	}
+	c.appendDocuments(ctx)
+	return c.replies, nil
 }
 
 // commit collects the changes and replies of the batches that are stored together.
@@ -58,6 +67,7 @@ type commit struct {
 	txn         *coordinator.Txn
 	changes     []coordinator.Change
 	replies     [][]byte
+	wanted      []wantedDocument
 	keys, bytes int
 }
 
@@ -68,22 +78,22 @@ func (c *commit) hasRoomFor(requests []Request, size int) bool {
 	return c.keys+len(requests) <= maxSharedKeys && c.bytes+size <= maxSharedBytes && !slices.ContainsFunc(requests, isChanged)
 }
 
-func (c *commit) addBatch(ctx context.Context, requests []Request, body []byte) (err error) {
+func (c *commit) addBatch(ctx context.Context, b *receivedBatch) (err error) {
 	var reply, stored []byte // a read is safe to repeat, so its reply need not be stored
-	if requests[0].Verb == Get {
-		reply, err = c.readKeys(ctx, requests)
+	if b.requests[0].Verb == Get {
+		reply, err = c.readKeys(ctx, b.requests)
 	} else {
-		reply, err = c.writeKeys(ctx, requests, body)
+		reply, err = c.writeKeys(ctx, b)
 		stored = reply
 	}
 	c.replies, c.txn.Replies = append(c.replies, reply), append(c.txn.Replies, stored)
-	c.keys, c.bytes = c.keys+len(requests), c.bytes+len(body)+len(reply)
+	c.keys, c.bytes = c.keys+len(b.requests), c.bytes+b.size+len(reply)
 	return err
 }
 
-// readKey returns the values and the state of a request's key.
-func (c *commit) readKey(ctx context.Context, r *Request) (got coordinator.GetResult, state coordinator.KeyState, err error) {
-	t, err := c.txn.At(r.Key)
+// readKey returns the values and the state of a key.
+func (c *commit) readKey(ctx context.Context, key kv.Key, withData bool) (got coordinator.GetResult, state coordinator.KeyState, err error) {
+	t, err := c.txn.At(key)
 	if err != nil {
 		return got, state, err
 	}
@@ -91,33 +101,34 @@ func (c *commit) readKey(ctx context.Context, r *Request) (got coordinator.GetRe
 	if err != nil {
 		return got, state, err
 	}
-	got, err = t.Get(ctx, coordinator.Get{NoValues: r.Verb != Get})
+	got, err = t.Get(ctx, coordinator.Get{NoValues: !withData})
 	return got, state, err
 }
 
 func (c *commit) readKeys(ctx context.Context, requests []Request) (reply []byte, err error) {
 	for i := range requests {
-		got, _, err := c.readKey(ctx, &requests[i])
+		got, _, err := c.readKey(ctx, requests[i].Key, true)
 		if err != nil {
 			return nil, err
 		}
 		if reply = appendResult(reply, &got); len(reply) > maxReadBytes {
-			return nil, &kv.Error{
-				Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-				Message: fmt.Sprintf("an atomic batch may read at most %d MiB: read fewer keys", maxReadBytes>>20),
-			}
+			return nil, errReadsTooMuch
 		}
 	}
 	return reply, nil
 }
 
-// writeKeys adds the changes of a batch to the commit if all its conditions hold.
-func (c *commit) writeKeys(ctx context.Context, requests []Request, body []byte) (reply []byte, err error) {
+// writeKeys adds the changes of a batch to the commit if all its conditions hold, and all its patches apply.
+func (c *commit) writeKeys(ctx context.Context, b *receivedBatch) (reply []byte, err error) {
 	var failed []int
 	var changes []coordinator.Change
-	for i := range requests {
-		r := &requests[i]
-		got, state, err := c.readKey(ctx, r)
+	v, patchedBytes := verdict{checksum: b.checksum}, 0
+	for i := range b.requests {
+		r := &b.requests[i]
+		if r.Verb == Patch && patchedBytes > maxReadBytes {
+			return nil, errReadsTooMuch
+		}
+		got, state, err := c.readKey(ctx, r.Key, r.Verb == Patch && v.refusal == patchAllowed)
 		if err != nil {
 			return nil, err
 		}
@@ -125,18 +136,49 @@ func (c *commit) writeKeys(ctx context.Context, requests []Request, body []byte)
 		if isIncomplete || r.Condition.DescribeFailure(got.ETag, len(got.Values) > 0) != "" {
 			failed = append(failed, i)
 		}
-		if r.Verb != Check {
-			own, ops := state.Own.Conclude(state.Now), []kv.Op{r.toOp(c.txn.Options.At, len(got.Values) > 0)}
-			if len(state.Kinds) > 0 && (own.End() != 0 || own.Told() != 0) {
-				ops = keepExpiry(ops[0], own.End(), &state)
-			}
-			changes = append(changes, coordinator.Change{Key: r.Key, Ops: ops, Expiry: own.ValueEnd()})
+		if r.Verb == Check || v.refusal != patchAllowed {
+			continue
+		}
+		change, refusal := r.planChange(got.Values, &state, b.patches)
+		if v.refusal = refusal; refusal != patchAllowed {
+			v.failed = []int{i}
+		} else if changes = append(changes, change); r.Verb == Patch {
+			patchedBytes += max(len(change.Ops[0].Value), countBytes(got.Values))
 		}
 	}
-	if len(failed) == 0 {
-		c.changes = append(c.changes, changes...)
+	if len(failed) > 0 {
+		v.failed, v.refusal = failed, patchAllowed
 	}
-	return encodeVerdict(body, failed), nil
+	if len(v.failed) == 0 {
+		c.changes, c.bytes = append(c.changes, changes...), c.bytes+patchedBytes
+		if b.patches.ReturnsDocument {
+			c.wanted = append(c.wanted, wantedDocument{reply: len(c.replies), key: b.requests[0].Key})
+		}
+	}
+	return v.encode(slices.ContainsFunc(b.requests, isPatch)), nil
+}
+
+func countBytes(values []coordinator.Value) (n int) {
+	for _, v := range values {
+		n += len(v.Data)
+	}
+	return n
+}
+
+// planChange returns the change that a put, delete or patch makes to a key with the given values.
+func (r *Request) planChange(values []coordinator.Value, state *coordinator.KeyState, o PatchOptions) (coordinator.Change, patchRefusal) {
+	own, op, refusal := state.Own.Conclude(state.Now), r.toOp(state.Now, len(values) > 0), patchAllowed
+	if r.Verb == Patch {
+		op, refusal = r.applyPatch(values, o)
+	}
+	change := coordinator.Change{Key: r.Key, Ops: []kv.Op{op}, Expiry: own.ValueEnd()}
+	switch {
+	case r.Verb == Patch && len(values) > 0:
+		change.Ops = keepAllExpiries(op, own, state)
+	case len(state.Kinds) > 0 && (own.End() != 0 || own.Told() != 0):
+		change.Ops = keepExpiry(op, own.End(), state)
+	}
+	return change, refusal
 }
 
 func isCollection(kind kv.ItemKind) bool { return slices.Contains(kv.CollectionKinds(), kind) }

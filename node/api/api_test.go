@@ -22,6 +22,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/atomicbatch"
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/backup"
@@ -177,6 +178,11 @@ func newServer(tb testing.TB, store data.KV, change ...func(*Options)) *Server {
 		Usage: fakeUsage{}, Overview: &fakeOverview{},
 		Compact: func(_, _ bool) schema.Compaction { return schema.Compaction{} }, LinkSetup: fakeLinkSetup{},
 		ServeLink: acceptLinkCall,
+		Atomic: func(ctx context.Context, b atomicbatch.Batch) ([]coordinator.GetResult, error) { // shows a patch to the store as a put
+			r := b.Requests[0]
+			_, err := store.Put(ctx, coordinator.Put{Key: r.Key, Value: r.Value, Condition: r.Condition, WriteID: b.WriteID})
+			return nil, err
+		},
 		Copy: func(context.Context, wholekey.Source, wholekey.Target, wholekey.CopyMode) (bool, error) {
 			return true, nil
 		},

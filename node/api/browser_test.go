@@ -171,7 +171,7 @@ func TestCORS(t *testing.T) {
 				preflight, write = 204, 204
 			}
 			a := ask("OPTIONS /v1/kv/b/k", preflight, "Access-Control-Request-Method: PUT", "Access-Control-Request-Headers: x-starling-context")
-			if c.shared && (a.Header.Get("Access-Control-Allow-Methods") != "GET, HEAD, PUT, DELETE" ||
+			if c.shared && (a.Header.Get("Access-Control-Allow-Methods") != "GET, HEAD, PUT, PATCH, DELETE" ||
 				a.Header.Get("Access-Control-Allow-Headers") != "x-starling-context" || a.Header.Get("Access-Control-Max-Age") == "") {
 				t.Errorf("%v", a.Header)
 			}

@@ -32,7 +32,7 @@ func TestDerivedAccess(t *testing.T) {
 	n := startServer(t, new(fakeKV), withAccess(table))
 	table.requireTokens()
 	for header, allowed := range map[string]string{
-		deriveHeader(t, n, adminHeader, "write", "k"):  "POST /batch, GET /kv/, HEAD /kv/, PUT /kv/, DELETE /kv/,",
+		deriveHeader(t, n, adminHeader, "write", "k"):  "POST /batch, GET /kv/, HEAD /kv/, PUT /kv/, PATCH /kv/, DELETE /kv/,",
 		deriveHeader(t, n, adminHeader, "read", "k"):   "POST /batch, GET /kv/, HEAD /kv/,",
 		deriveHeader(t, n, adminHeader, "read", "k/"):  "POST /batch, GET /watch/,",
 		deriveHeader(t, n, adminHeader, "write", "kk"): "POST /batch,",

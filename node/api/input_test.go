@@ -113,7 +113,7 @@ func listInvalidBodies(path, method string) []string {
 	switch {
 	case method == "PUT" && path == "/buckets/":
 		valid = `{"n": 3}`
-	case method == "PUT" && (path == "/kv/" || valid == "{}"): // a value, or a restore, whose header later releases may extend
+	case method == "PATCH", method == "PUT" && (path == "/kv/" || valid == "{}"): // a value, or a restore, whose header may grow
 		return nil
 	case path == "/link/", path == "/link-setup/", path == "/link-notice/": // the handlers pass these messages on unparsed
 		return nil

@@ -129,7 +129,7 @@ func validTarget(path, method string) string {
 // validBody returns a request body with which the route succeeds.
 func validBody(path, method string) string {
 	switch {
-	case method == "PUT" && (path == "/backup/records" || path == "/node/" || path == "/backup/access"):
+	case method == "PATCH", method == "PUT" && (path == "/backup/records" || path == "/node/" || path == "/backup/access"):
 		return "{}"
 	case method == "PUT" && path == "/backup/changes":
 		return "\x00"

@@ -51,6 +51,10 @@ var httpStatements = []statement{
 		examples: []example{"GET /kv/$B/@word", "PUT /kv/$B/@word v", "SET @gone v => DELETE /kv/$B/@gone"},
 	},
 	{
+		cost: constant, traits: onlyLinearizable, note: "Plus the size of the document.",
+		examples: []example{`PATCH /kv/$B/@document?create=true {"a":1}`},
+	},
+	{
 		cost: perItem, note: "A page of a listing.",
 		examples: []example{"GET /kv/$B?limit=20", "GET /kv/$B?limit=20&prefix=~&include=values", "GET /kv/$B?limit=20&order=desc"},
 	},

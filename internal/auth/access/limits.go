@@ -1,6 +1,10 @@
 package access
 
-import "time"
+import (
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+)
 
 // MinByteRate is the lowest limit on bytes per second. The headers of one request and its response take about this much.
 const MinByteRate = 1024
@@ -43,4 +47,15 @@ func (v *Session) CountBytes(n int) time.Duration {
 	}
 	now := v.gate.cfg.Now()
 	return v.gate.byteRates.findLimiter(*v.derived, perSecond, now).charge(n, now)
+}
+
+// MeasureAttributes returns how many bytes a value's attributes add toward a token's max_value. An ordinary content type is
+// free, because many clients send one unasked.
+func MeasureAttributes(contentType string, meta []kv.Meta) int {
+	const freeTypeBytes = 128
+	size := max(len(contentType)-freeTypeBytes, 0)
+	for _, m := range meta {
+		size += len(m.Name) + len(m.Value)
+	}
+	return size
 }

@@ -32,6 +32,7 @@ func (s *Service) serveAtomicBatch(c *call, requests []batchRequest, budget *bat
 		return err
 	}
 	defer x.Leave()
+	batch.Patches = s.newPatchOptions(c.visitor.Limits())
 	batch.Options, x.Attempted = c.params.Options, requests[0].Get == ""
 	found, err := s.Atomic(c.ctx, batch)
 	if e, ok := errors.AsType[*kv.Error](err); ok && len(e.Requests) > 0 {
@@ -61,7 +62,7 @@ func (s *Service) prepareAtomicRequest(c *call, r *batchRequest) (out atomicbatc
 		return out, err
 	}
 	out = atomicbatch.Request{
-		Verb: r.chooseVerb(), Key: c.key, Condition: c.writeCondition(),
+		Verb: r.chooseVerb(), Key: c.key, Condition: c.writeCondition(), Create: r.Create,
 		Value: r.copyValue(), ContentType: c.contentType, Meta: c.meta, TTL: c.params.ttl,
 	}
 	replacesAll := r.Overwrite || out.Condition.IfMatch != nil || out.Condition.IfAbsent || s.isLastWriteWins(c.key.Bucket)
@@ -70,7 +71,7 @@ func (s *Service) prepareAtomicRequest(c *call, r *batchRequest) (out atomicbatc
 		err = httpd.BadRequest(`an atomic batch takes no "context": remove it, and give a write the ETag in "if_match"`)
 	case r.WriteID != "":
 		err = httpd.BadRequest(`an atomic batch has one write ID: remove "write_id", and send the header ` + schema.HeaderWriteID)
-	case r.IsWrite() && !replacesAll:
+	case r.IsWrite() && r.Patch == "" && !replacesAll:
 		err = &kv.Error{
 			Code:    kv.CodeContextRequired,
 			Message: `a write in an atomic batch replaces all values: send an ETag in "if_match", "if_none_match": "*", or "overwrite": true`,
@@ -85,6 +86,8 @@ func (r *batchRequest) chooseVerb() atomicbatch.Verb {
 		return atomicbatch.Put
 	case r.Delete != "":
 		return atomicbatch.Delete
+	case r.Patch != "":
+		return atomicbatch.Patch
 	case r.Check != "":
 		return atomicbatch.Check
 	}

@@ -25,8 +25,8 @@ const (
 	maxBatchMeta     = 256 // as many metadata entries as a PUT can have header lines
 	batchConcurrency = 32  // largest number of a batch's requests that run concurrently
 	batchExample     = `{"requests": [{"put": "carts/ann", "value": "milk"}, {"get": "carts/bob"}]}`
-	batchFieldsHint  = `a request has "get", "put", "delete" or "check", and optionally "value", "content_type", "content_encoding", ` +
-		`"meta", "ttl", "context", "overwrite", "if_match", "if_none_match" and "write_id"; ` +
+	batchFieldsHint  = `a request has "get", "put", "patch", "delete" or "check", and optionally "value", "content_type", ` +
+		`"content_encoding", "meta", "ttl", "context", "overwrite", "create", "if_match", "if_none_match" and "write_id"; ` +
 		`give n, r, w, timeout, sync and monotonic as query parameters of the batch`
 )
 
@@ -151,6 +151,8 @@ func (s *Service) runBatchRequest(c call, r *batchRequest, admission *batchAdmis
 		return c.batchReadResult(result)
 	case r.Check != "":
 		return batchResult{err: httpd.BadRequest(`"check" applies only to an atomic batch: add "atomic": true, or use "get"`)}
+	case r.Patch != "":
+		return batchResult{err: httpd.BadRequest(`"patch" applies only to an atomic batch: add "atomic": true, or send a PATCH`)}
 	case r.Delete != "" && !s.selectsValues(&c):
 		return batchResult{err: &kv.Error{
 			Code:    kv.CodeContextRequired,

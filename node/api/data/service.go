@@ -73,6 +73,7 @@ func (s *Service) Routes() []*httpd.Route {
 		httpd.NewRoute("/kv/", httpd.AllPorts, httpd.ScopeKeys).WithKeyHeaders().WithMultiplexing(s.getKeys).
 			Get(access.Read, s.getKey).
 			Put(access.Write, s.putKey).
+			Handle(fasthttp.MethodPatch, access.Write, s.patchKey).
 			Delete(access.Write, s.deleteKey),
 		// The handler checks access for each request of the batch separately.
 		httpd.NewRoute("/batch", httpd.AllPorts, httpd.ScopeDeferredKeys).WithKeyHeaders().Post(access.Any, s.serveBatch),

@@ -66,18 +66,11 @@ func (s *Service) checkKeptExpiry(x *httpd.Exchange, c *call, p *coordinator.Put
 	return changed
 }
 
-// measureAttributes returns how many bytes a write's attributes add toward a token's max_value. An ordinary content type is
-// free, because many clients send one unasked.
 func (c *call) measureAttributes() int64 {
-	const freeTypeBytes = 128
-	size := max(len(c.contentType)-freeTypeBytes, 0)
-	for _, m := range c.meta {
-		size += len(m.Name) + len(m.Value)
-	}
-	return int64(size)
+	return int64(access.MeasureAttributes(c.contentType, c.meta))
 }
 
-// readValueBody reads the value of a PUT, within the size limits of the node and of the client's token.
+// readValueBody reads the body of a PUT or PATCH, within the size limits of the node and of the client's token.
 func (s *Service) readValueBody(x *httpd.Exchange, c *call) ([]byte, error) {
 	limits, attributes := x.Visitor().Limits(), c.measureAttributes()
 	if err := httpd.CheckValueSize(limits, x.ContentLength()+attributes); err != nil {

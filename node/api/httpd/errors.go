@@ -95,6 +95,7 @@ var statuses = map[kv.Code]int{
 	kv.CodePrecondition:    fasthttp.StatusPreconditionFailed,
 	kv.CodeNotNumber:       fasthttp.StatusConflict,
 	kv.CodeWrongKind:       fasthttp.StatusConflict,
+	kv.CodeTaken:           fasthttp.StatusConflict,
 	kv.CodeContextRequired: fasthttp.StatusPreconditionRequired,
 	kv.CodeTooLarge:        fasthttp.StatusRequestEntityTooLarge,
 	kv.CodeTooManySiblings: fasthttp.StatusConflict,

@@ -59,6 +59,7 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 	"not_number": {
 		rarely, "A counter operation or an increment found a value that is not a number, or the result is out of range.", "No.",
 	},
+	"taken":      {rarely, "Another key of the key group has the same value in a unique index.", "No. Choose another value."},
 	"wrong_kind": {rarely, "The key holds a different data type than the request expects.", "No. Delete the key, or use another one."},
 	"linked_bucket": {
 		rarely, "The bucket is linked to another cluster, and does not support the feature.", "No. The message names an alternative.",

@@ -124,9 +124,11 @@ func (x *Exchange) Target() []byte { return x.Header.RequestURI() }
 // IsHead reports whether the method is HEAD.
 func (x *Exchange) IsHead() bool { return x.Header.IsHead() }
 
-// IsWrite reports whether the request is a PUT, a DELETE, or a POST on a route of the data port. The error
-// response to such a write says whether it may have been applied.
-func (x *Exchange) IsWrite() bool { return x.Header.IsPut() || x.Header.IsDelete() || x.isPostWrite }
+// IsWrite reports whether the request is a PUT, a PATCH, a DELETE, or a POST on a route of the data port.
+// The error response to such a write says whether it may have been applied.
+func (x *Exchange) IsWrite() bool {
+	return x.Header.IsPut() || x.Header.IsPatch() || x.Header.IsDelete() || x.isPostWrite
+}
 
 // isSafe reports whether the method is GET or HEAD, which change nothing.
 func (x *Exchange) isSafe() bool { return x.Header.IsGet() || x.Header.IsHead() }

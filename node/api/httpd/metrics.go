@@ -144,7 +144,9 @@ func (m *metrics) countRefusal(limit string) { m.refused.WithLabelValues(limit).
 // methodLabel returns the metric label for an HTTP method. All unknown methods share one label, so that
 // clients cannot create arbitrarily many series.
 func methodLabel(method []byte) string {
-	for _, known := range []string{fasthttp.MethodGet, fasthttp.MethodHead, fasthttp.MethodPut, fasthttp.MethodDelete, fasthttp.MethodPost} {
+	for _, known := range []string{
+		fasthttp.MethodGet, fasthttp.MethodHead, fasthttp.MethodPut, fasthttp.MethodDelete, fasthttp.MethodPost, fasthttp.MethodPatch,
+	} {
 		if string(method) == known {
 			return known
 		}

@@ -369,7 +369,7 @@ func (r *Route) checkRequest(s *Server, x *Exchange, v Method) error {
 			return err
 		}
 	}
-	if x.requestHead.length != 0 && v.Name != fasthttp.MethodPut && !x.isPostWrite {
+	if x.requestHead.length != 0 && v.Name != fasthttp.MethodPut && v.Name != fasthttp.MethodPatch && !x.isPostWrite {
 		return x.readEmptyBody()
 	}
 	return nil

@@ -94,7 +94,7 @@ func (g *generator) expandPath(item object) {
 	if item["parameters"] != nil {
 		item["parameters"] = g.expandParameters(item["parameters"])
 	}
-	for _, method := range []string{"get", "put", "post", "delete"} {
+	for _, method := range []string{"get", "put", "patch", "post", "delete"} {
 		op, found := item[method].(object)
 		if !found {
 			continue

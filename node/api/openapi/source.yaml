@@ -105,6 +105,27 @@ paths:
           description: At least `w` replicas have stored the change.
           headers: [X-Starling-Context, X-Starling-Session, ETag, X-Starling-Siblings, X-Starling-Acked, X-Starling-Hinted, X-Starling-Write-Id]
       errors: [409, 411, 412, 413, 428, 504, 507]
+    patch:
+      operationId: patchValue
+      tags: [values]
+      summary: Change fields of a JSON document
+      description: >-
+        Applies a JSON merge patch (RFC 7396) atomically. The bucket must be linearizable, and both the patch and the stored value must
+        be JSON objects. The value keeps its expiry, content type and metadata.
+      role: write
+      parameters:
+        - [*common, X-Starling-Session, If-Match, If-None-Match, *writeID]
+        - {name: create, schema: *bool, description: Treats a missing value as an empty object. Otherwise the request gets 404.}
+      requestBody: {required: true, content: {application/merge-patch+json: {schema: {type: object}}}}
+      responses:
+        "200":
+          description: The patched document, with its stored content type. A retry gets the current one.
+          headers: [X-Starling-Context, X-Starling-Session, ETag, X-Starling-Checksum, X-Starling-Expires, Last-Modified, X-Starling-Write-Id]
+          content: *anyBytes
+        "204":
+          description: The patch was applied, but the document cannot be returned. It may have been deleted since the first attempt.
+          headers: [X-Starling-Session, X-Starling-Write-Id]
+      errors: [404, 409, 411, 412, 413, 504, 507]
     delete:
       operationId: deleteValue
       tags: [values]
@@ -1284,7 +1305,7 @@ components:
     "405": {x-error-codes: [method_not_allowed], headers: [Allow], description: The route does not support the method.}
     "408": {x-error-codes: [too_slow], description: The request arrived too slowly.}
     "409":
-      x-error-codes: [too_many_siblings, not_number, wrong_kind, linked_bucket, write_id_expired, write_id_reused, refused, replanned]
+      x-error-codes: [too_many_siblings, not_number, wrong_kind, taken, linked_bucket, write_id_expired, write_id_reused, refused, replanned]
       description: The request conflicts with the current state of the key or the cluster.
     "411": {x-error-codes: [length_required], description: The request needs `Content-Length` or chunked encoding.}
     "412": {x-error-codes: [precondition], headers: [X-Starling-Context, X-Starling-Session], description: A condition or `exclusive=true` failed.}
@@ -1373,15 +1394,16 @@ components:
           type: boolean
           description: >-
             Makes the batch succeed or fail as a whole. Its keys must form one key group in a linearizable bucket. It has either
-            only gets, or puts, deletes and checks, and takes no `context` or `write_id`.
+            only gets, or puts, patches, deletes and checks, and takes no `context` or `write_id`.
       examples: [{requests: [{put: carts/ann, value: milk}, {get: carts/bob}]}]
     BatchRequest:
       type: object
-      description: Has exactly one of `get`, `put`, `delete` and `check`, whose value is `bucket/key`, percent-encoded as in a path.
+      description: Has exactly one of `get`, `put`, `patch`, `delete` and `check`, whose value is `bucket/key`, percent-encoded as in a path.
       additionalProperties: false
       properties:
         get: *string
         put: *string
+        patch: {type: string, description: "Only in an atomic batch. `value` holds the JSON merge patch, as a string."}
         delete: *string
         check: *string
         value: Text
@@ -1393,6 +1415,7 @@ components:
         if_none_match: *etags
         context: *string
         overwrite: *bool
+        create: {type: boolean, description: Makes a patch treat a missing value as an empty object.}
         write_id: *uuid
     BatchResults: {type: object, required: [answers], properties: {answers: {type: array, items: BatchResult}}}
     BatchResult:

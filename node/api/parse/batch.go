@@ -18,6 +18,7 @@ type BatchRequest struct {
 	// Exactly one of these fields holds "bucket/key", encoded as in a URL path.
 	Get    string `json:"get"`
 	Put    string `json:"put"`
+	Patch  string `json:"patch"`
 	Delete string `json:"delete"`
 	Check  string `json:"check"`
 
@@ -29,6 +30,7 @@ type BatchRequest struct {
 
 	Context     string  `json:"context"`
 	Overwrite   bool    `json:"overwrite"`
+	Create      bool    `json:"create"`
 	WriteID     string  `json:"write_id"`
 	IfMatch     *string `json:"if_match"`
 	IfNoneMatch *string `json:"if_none_match"`
@@ -38,19 +40,27 @@ type BatchRequest struct {
 // operation.
 func (r *BatchRequest) ParseOperation() (name string, key kv.Key, err error) {
 	path, count := "", 0
-	for _, op := range [...]struct{ name, path string }{{"get", r.Get}, {"put", r.Put}, {"delete", r.Delete}, {"check", r.Check}} {
+	for _, op := range [...]struct{ name, path string }{
+		{"get", r.Get}, {"put", r.Put}, {"patch", r.Patch}, {"delete", r.Delete}, {"check", r.Check},
+	} {
 		if op.path != "" {
 			name, path, count = op.name, op.path, count+1
 		}
 	}
 	switch {
 	case count != 1:
-		err = badRequest(`each request must have exactly one of "get", "put", "delete" and "check", with a key such as "carts/ann"`)
+		err = badRequest(`each request must have exactly one of "get", "put", "patch", "delete" and "check", with a key such as "carts/ann"`)
 	case !r.IsWrite() && (r.Overwrite || r.WriteID != ""):
 		err = badRequest(fmt.Sprintf(`"overwrite" and "write_id" do not apply to %q: remove them`, name))
 	case r.Put != "" && r.Value == nil:
 		err = badRequest(`a "put" needs a "value": send "" for an empty one`)
-	case r.Put == "" && r.describesValue():
+	case r.Patch != "" && r.Value == nil:
+		err = badRequest(`a "patch" needs a "value": send the JSON merge patch as a string`)
+	case r.Patch != "" && (r.describesValue() || r.Overwrite):
+		err = badRequest(`a "patch" keeps the value's attributes: remove "ttl", "content_type", "content_encoding", "meta" and "overwrite"`)
+	case r.Patch == "" && r.Create:
+		err = badRequest(`"create" applies only to "patch": remove it`)
+	case r.Put == "" && r.Patch == "" && (r.Value != nil || r.describesValue()):
 		err = badRequest(`"value", "ttl", "content_type", "content_encoding" and "meta" apply only to "put": remove them`)
 	case isEmptyText(r.IfMatch), isEmptyText(r.IfNoneMatch):
 		err = badRequest(`"if_match" or "if_none_match" is empty: send an ETag or "*", or remove the field`)
@@ -60,11 +70,11 @@ func (r *BatchRequest) ParseOperation() (name string, key kv.Key, err error) {
 	return name, key, err
 }
 
-// IsWrite reports whether the request is a put or a delete.
-func (r *BatchRequest) IsWrite() bool { return r.Put != "" || r.Delete != "" }
+// IsWrite reports whether the request is a put, a patch or a delete.
+func (r *BatchRequest) IsWrite() bool { return r.Put != "" || r.Patch != "" || r.Delete != "" }
 
 func (r *BatchRequest) describesValue() bool {
-	return r.Value != nil || r.TTL != nil || r.ContentType != "" || r.ContentEncoding != "" || len(r.Meta) > 0
+	return r.TTL != nil || r.ContentType != "" || r.ContentEncoding != "" || len(r.Meta) > 0
 }
 
 func isEmptyText(s *string) bool { return s != nil && *s == "" }

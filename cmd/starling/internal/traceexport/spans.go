@@ -57,7 +57,7 @@ func emitSpans(ctx context.Context, tracer oteltrace.Tracer, t *trace.Timeline) 
 var refusalCodes = []kv.Code{
 	kv.CodeBadRequest, kv.CodeBadContext, kv.CodeContextExpired, kv.CodeBadSession, kv.CodeNotFound, kv.CodePrecondition,
 	kv.CodeContextRequired, kv.CodeTooLarge, kv.CodeTooManySiblings, kv.CodeWriteIDExpired, kv.CodeWriteIDReused, kv.CodeNotNumber,
-	kv.CodeWrongKind, kv.CodeLinkedBucket,
+	kv.CodeWrongKind, kv.CodeTaken, kv.CodeLinkedBucket,
 }
 
 // hasFailed reports whether a step's error is a failure. A refusal is not, and neither is the error of a read that a hedge has
