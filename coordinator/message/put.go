@@ -7,6 +7,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/index"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -128,7 +129,7 @@ const (
 )
 
 // ApplyBucket returns p with the TTL and the conflict policy of its bucket. It refuses a value above the bucket's
-// limit, and data that its links do not allow.
+// limits, and data that its links do not allow.
 func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 	size := len(p.Value)
 	for i := range p.Ops {
@@ -140,6 +141,9 @@ func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 			Message: fmt.Sprintf("the limit for a value is %d bytes in bucket %s, but this one has %d: split it across several keys, "+
 				"or raise the bucket's max_value", b.MaxValue, p.Key.Bucket, size),
 		}
+	}
+	if err := p.checkIndexLimits(b.Indexes()); err != nil {
+		return p, err
 	}
 	if p.TTL == 0 && !p.Tombstone && !p.NoDefaultTTL {
 		p.TTL = b.TTL
@@ -153,6 +157,17 @@ func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 		return p, p.CheckLinks(b.LinkMode())
 	}
 	return p, nil
+}
+
+// checkIndexLimits refuses a value that an index would have to skip.
+func (p *Put) checkIndexLimits(indexes []index.Definition) error {
+	err := index.CheckLimits(indexes, p.Value)
+	for i := 0; i < len(p.Ops) && err == nil; i++ {
+		if op := &p.Ops[i]; op.Item.Kind == 0 {
+			err = index.CheckLimits(indexes, op.Value)
+		}
+	}
+	return err
 }
 
 // CheckLinks refuses a write whose data the bucket's links cannot replicate.

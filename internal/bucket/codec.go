@@ -29,6 +29,10 @@ const extendedVersion = 3
 // the unknown version stops it in the same way.
 const linkedVersion = 4
 
+// indexedVersion replaces the others while any bucket has a secondary index. Release 0.8 would not maintain its entries, and the
+// unknown version stops it in the same way.
+const indexedVersion = 5
+
 // leaderlessN is the factor under which [Entry.LeaderlessUntil] is encoded among the uses. Release 0.8 merges such a use in
 // the same way, needs no quorum for it, and drops it when the migration ends. The table therefore needs no new version.
 const leaderlessN = 0
@@ -45,6 +49,11 @@ func (t Table) HasSlots() bool {
 }
 
 func (t Table) version() byte {
+	for _, e := range t.entries {
+		if len(e.Indexes()) > 0 {
+			return indexedVersion
+		}
+	}
 	for _, e := range t.entries {
 		if e.IsLinked() {
 			return linkedVersion
@@ -88,7 +97,7 @@ func Decode(b []byte) (Table, error) {
 	}
 	rd := wire.NewReader(b)
 	v := rd.Byte()
-	if v < tableVersion || v > linkedVersion {
+	if v < tableVersion || v > indexedVersion {
 		return Table{}, fmt.Errorf("decode bucket table: version %d is from a later release: upgrade this node", v)
 	}
 	entries := make(map[string]Entry)
@@ -129,7 +138,8 @@ func (e Entry) appendChange(dst []byte, version byte) []byte {
 	for _, v := range []uint64{uint64(e.TTL), uint64(e.MaxValue), uint64(e.MaxSiblings)} {
 		dst = binary.AppendUvarint(dst, v)
 	}
-	hasLinks := e.links != nil || e.unknownFields != ""
+	hasIndexes := e.indexes != nil || e.unknownFields != ""
+	hasLinks := e.links != nil || hasIndexes
 	hasTail := e.Quota != 0 || hasLinks
 	if e.HasHomes || hasTail || version >= extendedVersion {
 		dst = wire.AppendBool(dst, e.HasHomes)
@@ -143,6 +153,9 @@ func (e Entry) appendChange(dst []byte, version byte) []byte {
 	}
 	if hasLinks {
 		dst = e.links.append(dst)
+	}
+	if hasIndexes {
+		dst = e.indexes.append(dst)
 	}
 	return append(dst, e.unknownFields...)
 }
@@ -171,6 +184,7 @@ func readEntry(b []byte, version byte) (Entry, error) {
 		e.Quota = rd.Uvarint()
 	}
 	e.links = readLinks(rd)
+	e.indexes = readIndexes(rd)
 	rd.RejectIf(e.N > kv.MaxN || e.TTL < 0 || e.MaxValue < 0 || e.MaxSiblings < 0 || e.ReapAfter < 0)
 	e.unknownFields = string(rd.Rest())
 	return e, rd.Err()

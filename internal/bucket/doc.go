@@ -16,5 +16,6 @@
 //     keeps both in [Factors] until all nodes have migrated their values to one factor. Deleting a bucket
 //     does not delete its keys, so a new generation inherits the Factors.
 //
-// A bucket's links to other clusters merge apart from all that: see [Link]. The ID of a removed link stays as a tombstone.
+// A bucket's links to other clusters merge apart from all that: see [Link]. The ID of a removed link stays as a tombstone. The same
+// holds for its secondary indexes.
 package bucket

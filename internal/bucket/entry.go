@@ -142,7 +142,8 @@ type Entry struct {
 	// bucket's last change, sorted by ID.
 	Migrated []kv.NodeID
 
-	links *linkSet // nil if the bucket has never had a link
+	links   *linkSet  // nil if the bucket has never had a link
+	indexes *indexSet // nil if the bucket has never had a secondary index
 }
 
 // Use records that a bucket's values may have been written with the replication factor N. Last is the time of
@@ -194,7 +195,7 @@ func (e Entry) merge(o Entry) Entry {
 		out = e.mergeSameGeneration(o)
 	}
 	out.HasHomes, out.LeaderlessUntil = e.HasHomes || o.HasHomes, max(e.LeaderlessUntil, o.LeaderlessUntil)
-	out.links = e.links.merge(o.links)
+	out.links, out.indexes = e.links.merge(o.links), e.indexes.merge(o.indexes)
 	out.MigratedAt, out.Uses, out.Migrated = max(e.MigratedAt, o.MigratedAt), slices.Concat(e.Uses, o.Uses), nil
 	out = out.normalizeUses()
 	for _, from := range []Entry{e, o} {
@@ -264,6 +265,6 @@ func (e Entry) compareChange(o Entry) int {
 	if c := e.Last.Compare(o.Last); c != 0 {
 		return c
 	}
-	e.links, o.links = nil, nil // they are not part of a change
+	e.links, o.links, e.indexes, o.indexes = nil, nil, nil, nil // they are not part of a change
 	return cmp.Compare(string(e.appendChange(nil, extendedVersion)), string(o.appendChange(nil, extendedVersion)))
 }

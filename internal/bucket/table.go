@@ -11,6 +11,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/starling-kv/starling/internal/index"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -191,7 +192,7 @@ func (p Properties) NOrDefault(defaultN int) int {
 	return p.N
 }
 
-// Delete removes a bucket's properties, but not its keys. Clients can still write to the bucket, and those
+// Delete removes a bucket's properties and indexes, but not its keys. Clients can still write to the bucket, and those
 // writes use the replication factor defaultN.
 func (t Table) Delete(name string, defaultN int, by kv.NodeID, now time.Time) (Table, error) {
 	if err := t.CheckFeatures(name, Deletion); err != nil {
@@ -204,6 +205,7 @@ func (t Table) Delete(name string, defaultN int, by kv.NodeID, now time.Time) (T
 	at := e.nextStamp(by, now)
 	e = e.withFactorChange(at.At, e.NOrDefault(defaultN), defaultN)
 	e.Last, e.Deleted, e.Properties = at, true, Properties{}
+	e.indexes = e.indexes.drop(func(index.Definition) bool { return true })
 	return t.withEntry(name, e), nil
 }
 

@@ -145,6 +145,7 @@ type Core struct {
 	views          *membership.Views
 	pendingLayouts *membership.PendingLayouts
 	bucketTable    *membership.SharedTable[bucket.Table]
+	hasBuckets     atomic.Bool // bucketTable is set; the store starts earlier
 	linkSetup      *setup.Manager
 	links          *link.Service
 	throttle       wholekey.Throttle
@@ -205,6 +206,8 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	c.clockSync = clockSync{core: c, readings: make(map[kv.NodeID]kv.Reading)}
 	c.pubsub = pubsubRelay{core: c, introduced: make(chan struct{})}
 	o.Storage.OnIndexStep = func(err error) { _ = background.KeyIndex.Report(w.Log, err) }
+	o.Storage.OnSecondaryStep = func(err error) { _ = background.SecondaryIndex.Report(w.Log, err) }
+	o.Storage.Indexes = c.listIndexes
 	o.Storage.OnSuspect = c.markSuspect
 	o.Storage.AllowsLarge = true
 	o.Storage.BeforeCommit = func() {
@@ -302,6 +305,8 @@ func (c *Core) openTables() (err error) {
 	if err != nil {
 		return err
 	}
+	c.hasBuckets.Store(true)
+	c.store.SyncIndexes()
 	dropExpired := func(t access.Table) access.Table { return t.Tidied(c.world.Now()) }
 	c.accessTable, err = membership.OpenSharedTable("the access tokens", metadataEntry{c.metadata(), metadataAccess}, access.Decode,
 		dropExpired)

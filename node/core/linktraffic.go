@@ -93,6 +93,7 @@ type notifyingJournal struct {
 
 // Update implements [membership.Journal].
 func (j notifyingJournal) Update(fn func(old []byte) ([]byte, error)) error {
+	defer j.store.SyncIndexes()
 	defer notify.Set(j.updated)
 	return j.metadataEntry.Update(fn)
 }

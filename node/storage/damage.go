@@ -110,9 +110,9 @@ func overlapsTrees(lost []engine.Range) bool {
 	return overlapsAnySpace(lost, keys.SpaceJournal, keys.SpacePage)
 }
 
-// overlapsIndex reports whether any of the ranges may contain entries of the key index.
+// overlapsIndex reports whether any of the ranges may contain entries of the key index or of a secondary index.
 func overlapsIndex(lost []engine.Range) bool {
-	return overlapsAnySpace(lost, keys.SpaceIndex, keys.SpaceItems, keys.SpaceScore)
+	return overlapsAnySpace(lost, keys.SpaceIndex, keys.SpaceItems, keys.SpaceScore, keys.SpaceSecondary, keys.SpaceBuild)
 }
 
 func overlapsAnySpace(lost []engine.Range, spaces ...keys.Space) bool {

@@ -11,6 +11,7 @@
 //   - No crash leaves a record that refers to a missing large value.
 //   - The Merkle trees and the key index are updated in the same transaction as the records that they
 //     describe.
+//   - A complete secondary index has an entry for every indexed value of every local record. It may also have stale ones.
 //   - An entry that fails its checksum is reported as [ErrCorrupt], never as absent.
 //   - After a commit or sync fails with an unknown outcome, the store rejects all writes until it is
 //     reopened.

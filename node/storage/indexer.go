@@ -2,6 +2,7 @@ package storage
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -198,6 +199,9 @@ func (x *indexer) runStep(r *round) error {
 	m := &x.mark
 	switch m.phase {
 	case indexStale:
+		if err := r.dropSecondary(x.s.secondary.set.Load().byID); err != nil { // they may lack entries for the same reason
+			return err
+		}
 		left, err := r.wipeIndex()
 		if err != nil || left {
 			return err
@@ -260,7 +264,7 @@ func (r *round) wipeIndex() (left bool, err error) {
 	return n == wipeStepEntries, r.err
 }
 
-// reindexLeaves rebuilds the key index entries for the records in the Merkle leaves [first, last]. It does
+// reindexLeaves rebuilds the entries of all indexes for the records in the Merkle leaves [first, last]. It does
 // not delete the entries of missing records; [Store.removeStaleIndexEntry] does.
 func (r *round) reindexLeaves(first, last leafID) error {
 	if r.flush(false); r.err != nil { // commit first, so that the scans below see the pending writes
@@ -289,7 +293,7 @@ func (r *round) reindexLeaves(first, last leafID) error {
 		r.batch.Add(x.op)
 		r.journalLeaf(x.slot)
 	}
-	return r.err
+	return cmp.Or(r.err, r.restoreEntries(first, last))
 }
 
 // indexContents holds the index entries and item counts that a set of records should have.

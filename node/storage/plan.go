@@ -58,6 +58,8 @@ type writePlan struct {
 	// entry holds the operations that write the records. It also holds the deletions of large values that the
 	// records no longer refer to.
 	entry []engine.Op
+	// stale holds the storage keys of the secondary index entries to delete, no earlier than the records are written.
+	stale [][]byte
 	// reusesPieces is set if a record refers to large values that earlier commits wrote.
 	reusesPieces bool
 	// The following fields are committed together with the records: the changes to the Merkle trees, the
@@ -102,8 +104,10 @@ func (b *envelopeBuffer) endRound(commitErr error) {
 func (p *writePlan) reset() {
 	clear(p.pieces)
 	clear(p.entry)
+	clear(p.stale)
 	*p = writePlan{
 		pieces: p.pieces[:0], entry: p.entry[:0], deltas: p.deltas[:0], newKeys: p.newKeys[:0], items: p.items[:0], envelopes: p.envelopes,
+		stale: p.stale[:0],
 	}
 }
 

@@ -51,6 +51,7 @@ var lowInternal = []layer{
 	{path: "internal/auth/secret", rank: 10, pure: true},
 	{path: "internal/chunklist", rank: 10, pure: true},
 	{path: "internal/release", rank: 25, pure: true},
+	{path: "internal/index", rank: 25, pure: true},
 	{path: "internal/diagnostics/trace", rank: 25},
 	{path: "internal/bucket", rank: 30, pure: true},
 	{path: "internal/auth/access", rank: 30, pure: true},

@@ -43,6 +43,7 @@ var (
 	Dictionary     = &Job{"dictionary", "store a compression dictionary", checkDisk, whileRetried}
 	TableIndexes   = &Job{"table_indexes", "keep its table indexes in memory", "raise memory-limit", untilSuccess}
 	KeyIndex       = &Job{"key_index", "build its key index", checkDisk, untilSuccess}
+	SecondaryIndex = &Job{"secondary_index", "build or remove a secondary index", checkDisk, whileRetried}
 	Metadata       = &Job{"metadata", "store or read its cluster state", checkDisk, whileRetried}
 	Hints          = &Job{"hints", "store or read hints", checkDisk, whileRetried}
 	Quarantine     = &Job{"quarantine", "maintain its quarantine", checkAndRetry, untilSuccess}
@@ -64,5 +65,5 @@ var (
 var Jobs = []*Job{
 	FilePresence, FileScrub, RecordScrub, ValueRepair, Compaction, FullCompaction, BlobFiles, Dictionary, TableIndexes, KeyIndex, Metadata,
 	Hints, Quarantine, Accept, Secrets, Certificate, LogOutput, TraceExport, Layouts, Rebalancing, Cleanup, Reaping, Migration, TableSync,
-	RedisMode,
+	RedisMode, SecondaryIndex,
 }

@@ -71,6 +71,11 @@ const (
 	// SpaceScore holds the members of sorted sets in score order. The key has the layout of a member in
 	// SpaceRecord, with the score u64 inserted before the member's name.
 	SpaceScore Space = 'z'
+	// SpaceSecondary holds the data of secondary indexes. The key is the ID of the index (u64), followed by the bytes that
+	// secondary.go describes.
+	SpaceSecondary Space = 'x'
+	// SpaceBuild holds the definition and the progress mark of each secondary index. The key is its ID (u64).
+	SpaceBuild Space = 'y'
 	// SpaceMeta holds the metadata of the store's callers. The key is the entry's name.
 	SpaceMeta Space = 'm'
 	// SpaceStore holds the store's own metadata. The key is the entry's name.
@@ -97,10 +102,10 @@ type Address struct {
 	// address of a large value has no Slot.Key, and the address of a key index entry has no Slot.Key.Item.
 	Slot  kv.Slot
 	Dot   vclock.Dot // id of the write that created a large value
-	ID    uint64     // id of a large entry that is split into parts, or number of a journal entry
+	ID    uint64     // id of a large entry that is split into parts or of a secondary index, or number of a journal entry
 	NMax  uint8      // for a saved Merkle tree, the replication factor of the records in the tree
 	Piece uint16     // index of the piece, if a large value or entry is split into several
-	Name  string     // name of a metadata entry
+	Name  string     // name of a metadata entry, or the rest of a key in SpaceSecondary
 	Score float64    // score of a sorted set member
 }
 
@@ -175,8 +180,10 @@ func (a Address) Bytes() []byte {
 	case SpacePart:
 		b = binary.BigEndian.AppendUint64(b, a.ID)
 		b = binary.BigEndian.AppendUint16(b, a.Piece)
-	case SpaceJournal:
+	case SpaceJournal, SpaceBuild:
 		b = binary.BigEndian.AppendUint64(b, a.ID)
+	case SpaceSecondary:
+		b = append(binary.BigEndian.AppendUint64(b, a.ID), a.Name...)
 	case SpacePage:
 		b = append(binary.BigEndian.AppendUint16(b, a.Slot.Partition), a.NMax)
 	case SpaceMeta, SpaceStore:
@@ -224,8 +231,10 @@ func ParseAddress(b []byte) (Address, error) {
 		}
 	case SpacePart:
 		a.ID, a.Piece = r.Uint64(), r.Uint16()
-	case SpaceJournal:
+	case SpaceJournal, SpaceBuild:
 		a.ID = r.Uint64()
+	case SpaceSecondary:
+		a.ID, a.Name = r.Uint64(), string(r.Rest())
 	case SpacePage:
 		a.Slot.Partition, a.NMax = r.Uint16(), r.Byte()
 	case SpaceMeta, SpaceStore:
@@ -306,6 +315,8 @@ func (a Address) String() string {
 		return fmt.Sprintf("item count of %v, kind %v", a.Slot.Key.Own(), a.Slot.Key.Kind)
 	case SpaceScore:
 		return fmt.Sprintf("score index entry of %v", a.Slot.Key)
+	case SpaceSecondary, SpaceBuild:
+		return fmt.Sprintf("data of secondary index %016x", a.ID)
 	case SpacePart:
 		return fmt.Sprintf("parts %016x", a.ID)
 	case SpaceJournal:
