@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -267,6 +268,37 @@ func TestListSkipsTombstonesInBulk(t *testing.T) {
 		w.putKeys("b", "y", "z")
 		if page, err := n.List(w.t.Context(), List{Bucket: "b", Limit: 1}); err != nil || len(page.Keys) != 1 || page.Next != "y" {
 			t.Errorf("got %+v, %v, want the key y", page, err)
+		}
+	})
+}
+
+// In a linearizable bucket, the values of a page cost one further call to each replica, and are only those that a read would return.
+func TestListFetchesValuesInOneRound(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
+		names := make([]string, 50)
+		for i := range names {
+			names[i] = fmt.Sprint(100 + i)
+		}
+		w.putKeys("b", names...)
+		first := kv.Key{Bucket: "b", Name: names[0]}
+		owners, l := w.owners(first), List{Bucket: "b", Detail: DetailValues, Options: Options{Timeout: time.Second}}
+		before := w.countMessages("fetch")
+		page, err := owners[0].List(w.t.Context(), l)
+		if calls := w.countMessages("fetch") - before; err != nil || len(page.Keys) != len(names) || calls > 2 {
+			t.Fatalf("got %d keys with %d fetches: %v", len(page.Keys), calls, err)
+		}
+		for _, k := range page.Keys {
+			if want, err := owners[0].Get(w.t.Context(), Get{Key: kv.Key{Bucket: "b", Name: k.Name}}); !reflect.DeepEqual(k.Read, &want) {
+				t.Errorf("%s: got %+v, want %+v, %v", k.Name, k.Read, want, err)
+			}
+		}
+		for _, n := range owners[1:] {
+			n.setFault(nodeFault{reject: errConnLost})
+		}
+		_ = owners[0].putError(Put{Key: first, Value: []byte("uncommitted"), Overwrite: true})
+		if got := owners[0].reader.GetPage(w.t.Context(), Options{N: 3, R: Quorum, Timeout: time.Second}, "b", names); got[0] != nil {
+			t.Errorf("a write that only the home has stored: %+v", got[0])
 		}
 	})
 }

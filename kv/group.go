@@ -33,6 +33,11 @@ func Grouped(bucket string) bool { return Ungrouped(bucket) != bucket }
 // together atomically.
 func IsOneGroup(bucket string) bool { return groupSuffix(bucket) == GroupAll }
 
+// SharesGroup reports whether all keys of the bucket that have the prefix are in one group.
+func SharesGroup(bucket, prefix string) bool {
+	return IsOneGroup(bucket) || (Grouped(bucket) && tagOf(prefix) != "")
+}
+
 // HasSlots reports whether the bucket groups its keys like the hash slots of Redis Cluster. Such a bucket's
 // name ends in [GroupSlot].
 func HasSlots(bucket string) bool { return groupSuffix(bucket) == GroupSlot }

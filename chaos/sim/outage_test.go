@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/sim/plan"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
@@ -103,6 +104,44 @@ func TestOutageSparesOneGroup(t *testing.T) {
 			t.Error("the listing succeeded without a quorum")
 		}
 	})
+}
+
+// A listing needs only the replicas of a key group if its prefix or its bounds keep it within that group.
+func TestOutageSparesListingOfATag(t *testing.T) {
+	for _, name := range []string{"app~tag", "app~slot"} {
+		directScene(t, 6, core.RepairOptions{}, func(t *testing.T, w *world, d director) {
+			t.Helper()
+			replicas, others := w.splitByOwnership(kv.Key{Bucket: name, Name: "u{acme}"})
+			at := others[0]
+			d.runStep("create the bucket", func(ctx context.Context) error {
+				_, err := at.process.PutBucket(ctx, name, bucket.Change{Policy: bucket.LWW, Home: true})
+				return err
+			})
+			for _, key := range []string{"u{acme}1", "u{acme}2", "u{acmes}", "u{acme", "u{}{acme}"} {
+				d.overwriteKey(at, kv.Key{Bucket: name, Name: key}, "v")
+			}
+			expect := func(want int, l coordinator.List) { // -1 stands for an error
+				t.Helper()
+				var page coordinator.ListResult
+				l.Bucket = name
+				err := w.runCall("list", func(ctx context.Context) (err error) {
+					page, err = at.process.Coordinator().List(ctx, l)
+					return err
+				})
+				if (err != nil) != (want < 0) || len(page.Keys) != max(want, 0) {
+					t.Errorf("%+v: got %d keys and %v, want %d", l, len(page.Keys), err, want)
+				}
+			}
+			expect(4, coordinator.List{Prefix: "u{acme"})
+			expect(1, coordinator.List{Prefix: "u{}"})
+			expect(4, coordinator.List{Start: "u{acme", End: "u{acme~"})
+			w.crashMachines(slices.Concat(others[1:], replicas[2:]))
+			expect(2, coordinator.List{Prefix: "u{acme}", Reverse: true, Detail: coordinator.DetailValues})
+			expect(1, coordinator.List{Start: "u{acme}2", End: "u{acme}3"})
+			expect(-1, coordinator.List{Start: "u{acme}2"})
+			expect(-1, coordinator.List{Prefix: "u{acme"})
+		})
+	}
 }
 
 // A new watcher learns which partitions lack a quorum, and receives all keys once they have one again.

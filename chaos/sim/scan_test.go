@@ -35,7 +35,7 @@ func TestScanEqualsReads(t *testing.T) {
 				})
 				s.w.wait(3 * smallNCheckTime)
 				s.writeScannedKeys(change.Home)
-				s.checkScan(change.Home)
+				s.checkScan()
 			})
 		})
 	}
@@ -85,7 +85,7 @@ type scannedKey struct {
 	isListed bool
 }
 
-func (s sweepScene) checkScan(hasHomes bool) {
+func (s sweepScene) checkScan() {
 	c, page := s.holder.process.Coordinator(), scan.Page[scannedKey]{}
 	s.runStep("scan", func(ctx context.Context) (err error) {
 		begun, request := time.Now(), scan.Request{
@@ -104,8 +104,8 @@ func (s sweepScene) checkScan(hasHomes bool) {
 	if len(page.Keys) != scannedKeys {
 		s.t.Fatalf("the page has %d of %d keys", len(page.Keys), scannedKeys)
 	}
-	if usesListing := slices.ContainsFunc(page.Keys, func(k scannedKey) bool { return k.isListed }); usesListing == hasHomes {
-		s.t.Errorf("values came from the listing: %v, in a bucket with homes: %v", usesListing, hasHomes)
+	if !slices.ContainsFunc(page.Keys, func(k scannedKey) bool { return k.isListed }) {
+		s.t.Error("no value came from the listing")
 	}
 	s.forEachScannedKey("read", func(ctx context.Context, i int, key kv.Key) error {
 		want, err := c.Get(ctx, coordinator.Get{Key: key, Options: coordinator.Options{AnyN: true}})

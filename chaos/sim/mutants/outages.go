@@ -28,8 +28,15 @@ func outageBugs() []plantedBug {
 			name: "one group is listed from all partitions", breaks: "a single key group needs only its own replicas",
 			pkg: "./chaos/sim", test: "TestOutageSparesOneGroup",
 			file: "coordinator/internal/list/list.go",
-			old:  "bucket.PartitionRange(l.Bucket,",
-			new:  "bucket.PartitionRange(\"\",",
+			old:  "bucket.PrefixPartitions(l.Bucket,",
+			new:  "bucket.PrefixPartitions(\"\",",
+		},
+		{
+			name: "a lower bound narrows a listing", breaks: "a listing has every key within its bounds",
+			pkg: "./chaos/sim", test: "TestOutageSparesListingOfATag",
+			file: "coordinator/internal/list/list.go",
+			old:  "	return l.Prefix\n",
+			new:  "	return cmp.Or(l.Prefix, l.Start)\n",
 		},
 		{
 			name: "silent replicas are not reported to watchers", breaks: "a watcher learns which partitions it cannot read",

@@ -34,6 +34,7 @@ type Reader interface {
 	Collect(ctx context.Context, p quorum.Plan, q read.Request) (read.Result, error)
 	Get(ctx context.Context, g read.Get) (read.GetResult, error)
 	GetFromRecord(ctx context.Context, key kv.Key, policy bucket.Policy, record kv.Record, reap uint64) (read.GetResult, error)
+	GetPage(ctx context.Context, o message.Options, bucket string, names []string) []*read.GetResult
 	KindsOf(ctx context.Context, o message.Options, key kv.Key) (kinds []kv.ItemKind, err error)
 }
 
@@ -103,6 +104,18 @@ func (l *List) applySweep(b *bucket.Entry) {
 }
 
 func (l *List) isLate() bool { return time.Now().After(l.stopAt) }
+
+// findSharedPrefix returns a prefix of all names that l can list.
+func (l *List) findSharedPrefix() string {
+	n := 0
+	for n < min(len(l.Start), len(l.End)) && l.Start[n] == l.End[n] {
+		n++
+	}
+	if n > len(l.Prefix) && strings.HasPrefix(l.Start, l.Prefix) {
+		return l.Start[:n]
+	}
+	return l.Prefix
+}
 
 // selectNames returns a request for the names of l that follow the cursor, which is empty at the start.
 func (l *List) selectNames(cursor string) message.ListRequest {
@@ -200,11 +213,31 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 			return Result{}, ls.pool.CountFailure(message.WithoutOutcome(err))
 		case !more:
 			out.Next = ""
-			return out, nil
-		case len(out.Keys) == l.Limit || l.isLate() || (l.Detail != message.DetailItemSizes && out.sumSizes() >= message.MaxListedBytes):
-			return out, nil
+		case !l.endsWith(&out):
+			names = chooseNextCount(names, len(out.Keys)-before, l.Limit-len(out.Keys))
+			continue
 		}
-		names = chooseNextCount(names, len(out.Keys)-before, l.Limit-len(out.Keys))
+		if b.HasHomes && l.Detail != message.DetailNames && l.Detail != message.DetailItemSizes {
+			ls.readValues(ctx, &l, out.Keys)
+		}
+		return out, nil
+	}
+}
+
+// endsWith reports whether a page is full, or has used up its time.
+func (l *List) endsWith(page *Result) bool {
+	return len(page.Keys) == l.Limit || l.isLate() || (l.Detail != message.DetailItemSizes && page.sumSizes() >= message.MaxListedBytes)
+}
+
+// readValues sets [ListedKey.Read] for a page, with one call to each replica. It skips the keys that need a read of their own.
+// A linearizable bucket needs this second round, because equal records in a listing do not prove a commit.
+func (ls *Lister) readValues(ctx context.Context, l *List, keys []ListedKey) {
+	names := make([]string, len(keys))
+	for i := range keys {
+		names[i] = keys[i].Name
+	}
+	for i, got := range ls.reader.GetPage(ctx, l.Sweep.ChooseOptions(l.Options), l.Bucket, names) {
+		keys[i].Read = got
 	}
 }
 
@@ -321,13 +354,13 @@ func (l *List) includesKey(s message.Presence, isDisputed bool) bool {
 
 // namesPerNode returns how many names to request from each node: slightly more than its average share of the page.
 func namesPerNode(p quorum.Plan, l List) int {
-	if kv.IsOneGroup(l.Bucket) { // each replica has all keys
+	if kv.SharesGroup(l.Bucket, l.findSharedPrefix()) { // each replica has all keys
 		return l.Limit
 	}
 	return min(l.Limit, l.Limit*l.N*5/4/len(p.View.Members())+16)
 }
 
-// fetchLists requests a list of key names from enough nodes to give each of the bucket's partitions its read quorum.
+// fetchLists requests a list of key names from enough nodes to give a read quorum to each partition that can hold such names.
 // It leaves out the nodes for which isExcluded, which may be nil, returns true.
 func (ls *Lister) fetchLists(
 	ctx context.Context, p quorum.Plan, l List, b bucket.Entry, after string, isExcluded func(kv.NodeID) bool,
@@ -336,7 +369,7 @@ func (ls *Lister) fetchLists(
 	planAt := func(at ring.Partition) quorum.Plan {
 		return quorum.NewPartitionPlan(p.View, at, l.N).WithFactors(l.Factors)
 	}
-	first, end := bucket.PartitionRange(l.Bucket, p.View.Partitions(), p.View.Partition)
+	first, end := bucket.PrefixPartitions(l.Bucket, l.findSharedPrefix(), p.View.Partitions(), p.View.Partition)
 	covered := newCoverage(first, end, planAt, l.R, func(ids []kv.NodeID) { ls.pool.Latencies.Sort(ids, locality.Class) })
 	req := l.selectNames(after)
 	req.N, req.Limit, req.At = max(l.N, planAt(0).MaxN), namesPerNode(p, l), ls.pool.Clock.Now()

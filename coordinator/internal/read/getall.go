@@ -6,6 +6,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
+	"github.com/starling-kv/starling/kv"
 )
 
 // SharedGet is one read of [Reader.GetAll], with its result.
@@ -32,7 +33,10 @@ type SharedGet struct {
 func (rd *Reader) GetAll(ctx context.Context, gets []*SharedGet, report func(ended []*SharedGet)) {
 	round := rd.NewRound(len(gets))
 	for _, g := range gets {
-		rd.addGet(&round, g) //nolint:contextcheck // probes outlive the request
+		// Repeating a read of distant replicas would cost a long round trip. A trace cannot follow a call that other reads share.
+		if (g.Timeout == 0 || g.Timeout >= rd.pool.Defaults.Timeout) && !g.Recorder.IsTracing() {
+			rd.addGet(&round, g, true) //nolint:contextcheck // probes outlive the request
+		}
 	}
 	round.Send(ctx, rd.pool.Defaults.Timeout)
 	for isOpen := true; isOpen; isOpen = round.Await() {
@@ -50,17 +54,34 @@ func (rd *Reader) GetAll(ctx context.Context, gets []*SharedGet, report func(end
 	}
 }
 
-// isPlain reports whether the read needs nothing but the merged records of a quorum, within the timeout of shared calls.
-func (g *SharedGet) isPlain(rd *Reader) bool {
-	hasTime := g.Timeout == 0 || g.Timeout >= rd.pool.Defaults.Timeout
-	return hasTime && g.Key.Kind == 0 && g.Session == nil && !g.Exact && !g.Monotonic && !g.Sloppy && g.Hedge == message.HedgeAuto
+// GetPage reads keys of one bucket for one request, with one call to each node. o must be resolved. A result is what [Reader.Get]
+// with NoValues would have returned for the same replies. It is nil if the caller must use Get, as in [Reader.GetAll].
+func (rd *Reader) GetPage(ctx context.Context, o message.Options, bucket string, names []string) []*GetResult {
+	round, gets, results := rd.NewRound(len(names)), make([]SharedGet, len(names)), make([]*GetResult, len(names))
+	for i, name := range names {
+		gets[i].Get = Get{Options: o, Key: kv.Key{Bucket: bucket, Name: name}, NoValues: true}
+		rd.addGet(&round, &gets[i], false) //nolint:contextcheck // probes outlive the request
+	}
+	round.Send(ctx, o.Timeout)
+	for round.Await() {
+	}
+	for i := range gets {
+		if g := &gets[i]; g.fetched.Need > 0 && rd.completeGet(ctx, &round, g) {
+			results[i] = &g.Result
+		}
+	}
+	return results
 }
 
-// addGet adds a read to the round if it may share calls. A read of distant replicas does not, because repeating it would cost a long
-// round trip. Nor does a traced read, because a trace cannot follow a call that other reads share.
-func (rd *Reader) addGet(round *Round, g *SharedGet) {
+// isPlain reports whether the read needs nothing but the merged records of a quorum.
+func (g *SharedGet) isPlain() bool {
+	return g.Key.Kind == 0 && g.Session == nil && !g.Exact && !g.Monotonic && !g.Sloppy && g.Hedge == message.HedgeAuto
+}
+
+// addGet adds a read to the round if it may share calls: see [Round.Add].
+func (rd *Reader) addGet(round *Round, g *SharedGet, nearbyOnly bool) {
 	b, err := rd.pool.BucketOf(g.Key)
-	if err != nil || !g.isPlain(rd) || g.Recorder.IsTracing() {
+	if err != nil || !g.isPlain() {
 		return
 	}
 	o, err := rd.pool.ResolveOptions(g.Key, g.Options)
@@ -71,7 +92,7 @@ func (rd *Reader) addGet(round *Round, g *SharedGet) {
 	if g.policy, g.atomic = b.Policy(), ReadsAtomically(&b, o); g.atomic {
 		query = rd.newClockQuery() // makes the replicas report unfinished writes
 	}
-	round.Add(g.Recorder, &g.fetched, g.Key, &o, query, true)
+	round.Add(g.Recorder, &g.fetched, g.Key, &o, query, nearbyOnly)
 }
 
 // completeGet sets the result of a read whose calls have ended. It returns false if the read must be repeated.
