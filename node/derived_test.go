@@ -76,6 +76,13 @@ func TestDerivedTokensIsolateUsers(t *testing.T) {
 		ann.checkBatches()
 		ann.checkListings()
 		ann.checkWatches(backend)
+		if got := ann.expect(200, "DELETE", "/kv/BUCKET?prefix=ann/&after=A", ""); strings.Contains(got, "next") {
+			t.Errorf("a delete by prefix: %s", got)
+		}
+		if left := ann.fetchPage("/kv/BUCKET?prefix=ann/"); len(left.Keys) > 0 {
+			t.Errorf("a delete by prefix has left %q", left.Keys)
+		}
+		backend.deriveUser(nodes[0], "ann").expect(403, "DELETE", "/kv/BUCKET?prefix=ann", "") // that token covers one key
 		if all := backend.expect(200, "GET", "/kv/BUCKET?include=values", ""); strings.Count(all, foreignValue) != len(foreignKeys) {
 			t.Errorf("foreign keys have changed: %s", all)
 		}
@@ -151,18 +158,19 @@ func (u endUser) fetchPage(target string) (page keyPage) {
 func isForeign(name string) bool { return name != "" && !strings.HasPrefix(name, "ann/") }
 
 // checkPrefixes checks that a route refuses every prefix that covers foreign keys.
-func (u endUser) checkPrefixes(target string) {
+func (u endUser) checkPrefixes(method, target string) {
 	for _, query := range []string{
 		"", "&prefix=", "&prefix=ann", "&prefix=anna/", "&prefix=ann%252F", "&prefix=bob&prefix=ann/", "&%70refix=&prefix=ann/",
 		"&start=ann/&end=ann0", "&prefix=ann/&n=1",
 	} {
-		u.expect(403, "GET", target+query, "")
+		u.expect(403, method, target+query, "")
 	}
-	u.expect(400, "GET", target+"&prefix=ann/&prefix=bob", "")
+	u.expect(400, method, target+"&prefix=ann/&prefix=bob", "")
 }
 
 func (u endUser) checkListings() {
-	u.checkPrefixes("/kv/BUCKET?limit=5")
+	u.checkPrefixes("GET", "/kv/BUCKET?limit=5")
+	u.checkPrefixes("DELETE", "/kv/BUCKET?limit=5")
 	for _, options := range []string{"", "&order=desc", "&include=values", "&include=metadata&order=desc&limit=1", "&siblings=true"} {
 		for _, bounds := range []string{"", "&after=A", "&after=ann0", "&after=~", "&start=A&end=~", "&start=ann0", "&end=ann/"} {
 			page := u.fetchPage("/kv/BUCKET?prefix=%61nn%2f" + options + bounds)
@@ -175,7 +183,7 @@ func (u endUser) checkListings() {
 
 func (u endUser) checkWatches(backend endUser) {
 	const poll = "/watch/BUCKET?wait=1m&synced=true"
-	u.checkPrefixes(poll)
+	u.checkPrefixes("GET", poll)
 	first := u.fetchPage(poll + "&prefix=ann/")
 	backend.expect(204, "PUT", "/kv/BUCKET/ann0", foreignValue)
 	resumed := u.fetchPage(poll + "&prefix=ann/&since=" + url.QueryEscape(first.Cursor))

@@ -353,7 +353,6 @@ func (n *Node) startServers() (err error) {
 		Inspector: inspector{n}, Repairs: &repairService{Node: n}, Rebalancer: changeService{n},
 		Backups: n.Backups(), Overview: consoleService{n, n.samples}, Usage: n.sizes, DevSocket: n.cfg.DevSocket,
 		Copy:    n.KeyWriter().Copy,
-		Delete:  data.Delete,
 		Keys:    n.KeyWriter(),
 		Compact: n.compactStore,
 		Atomic:  atomicbatch.Sender{Coordinator: n.Coordinator()}.Send,

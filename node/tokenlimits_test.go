@@ -122,7 +122,9 @@ func TestBulkRoutesFollowTheRate(t *testing.T) {
 	if u.expect(200, "POST", "/import/b", lines.String()); time.Since(began) < time.Second/2 {
 		t.Errorf("the import took only %v", time.Since(began))
 	}
-	for _, request := range []string{"GET /export/b?", "GET /kv/b?include=values&", "POST /copy/c?from=b&", "POST /drop/c?all=true&"} {
+	for _, request := range []string{
+		"GET /export/b?", "GET /kv/b?include=values&", "POST /copy/c?from=b&", "POST /drop/c?all=true&", "DELETE /kv/b?prefix=k&",
+	} {
 		method, target, _ := strings.Cut(request, " ")
 		handled, pages := 0, 0
 		for after := ""; pages == 0 || after != ""; pages++ {

@@ -372,7 +372,8 @@ func TestDropFinishesAFailedDelete(t *testing.T) {
 			s.runStep("drop", func(ctx context.Context) error {
 				page, err := c.List(ctx, coordinator.List{Bucket: s.key.Bucket, Sweep: new(coordinator.Sweep), PartlyRemoved: true})
 				for i := 0; i < len(page.Keys) && err == nil; i++ {
-					_, err = c.Delete(ctx, wholekey.Target{Options: coordinator.Options{R: quorum.All}, Key: s.key, IsInDoubt: page.Keys[i].IsDisputed})
+					target := wholekey.Target{Options: coordinator.Options{R: quorum.All}, Key: s.key, IsInDoubt: page.Keys[i].IsDisputed}
+					_, err = wholekey.Delete(ctx, c, target)
 				}
 				return err
 			})

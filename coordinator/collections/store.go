@@ -2,12 +2,9 @@ package collections
 
 import (
 	"context"
-	"errors"
-	"slices"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/kv"
 )
@@ -108,38 +105,6 @@ func (c Store) clearAtHome(ctx context.Context, m coordinator.Mutation, kinds []
 		return 0, err
 	}
 	return int(rd.Uvarint()), nil
-}
-
-// Delete removes a key's values and collections. It reports whether it removed anything, even if it then failed.
-func (c Store) Delete(ctx context.Context, t wholekey.Target) (removed bool, err error) {
-	o, key, kinds := t.Options, t.Key, kv.CollectionKinds()
-	if t.IsInDoubt && !c.hasHomes(key) {
-		return c.deleteAgain(ctx, o, key)
-	}
-	if !o.AnyN || c.hasHomes(key) { // the precondition can miss items that only one replica has
-		done, err := c.Mutate(ctx, coordinator.Mutation{
-			Options: o, Key: key, Precondition: coordinator.PreconditionNoItems, Ops: []coordinator.Op{{Verb: coordinator.VerbRemove}},
-		})
-		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodePrecondition {
-			return err == nil && done.Ops[0].Was, err
-		}
-	} else if present, ok := t.FreshKinds(); ok {
-		kinds = slices.DeleteFunc(slices.Clone(present), func(kind kv.ItemKind) bool { return kind == 0 })
-	}
-	n, err := c.Clear(ctx, coordinator.Mutation{Options: o, Key: key}, append(kinds, 0)...)
-	return n > 0, err
-}
-
-// deleteAgain clears each kind of data by itself. A collection whose items were removed on only one replica looks absent to
-// the reads by which [Store.Delete] skips it, and would reappear once that replica is down.
-func (c Store) deleteAgain(ctx context.Context, o coordinator.Options, key kv.Key) (removed bool, err error) {
-	for _, kind := range append(kv.CollectionKinds(), 0) {
-		n, err := c.Clear(ctx, coordinator.Mutation{Options: o, Key: key}, kind)
-		if removed = removed || n > 0; err != nil {
-			return removed, err
-		}
-	}
-	return removed, nil
 }
 
 // runAtHome sends procItems or procClearKinds, and returns a reader of the result.

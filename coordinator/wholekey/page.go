@@ -60,6 +60,14 @@ func EstimateListedLoad(k *coordinator.ListedKey) int {
 	return EstimateLoad(k.Name, k.Values, k.Size)
 }
 
+// EstimateOldLoad returns [Write.OldLoad] for a listed key. That is 0 if the listing has not measured the key.
+func EstimateOldLoad(k *coordinator.ListedKey) int {
+	if k.Size == 0 {
+		return 0
+	}
+	return EstimateListedLoad(k)
+}
+
 // EstimateLoad returns the load of the step's new data. A page inspects only one key for each write, so a step with more keys counts
 // as large.
 func (s *Step) EstimateLoad() int {

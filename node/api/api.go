@@ -61,7 +61,7 @@ type Options struct {
 	BulkKV data.KV
 	// Groups serves the reads that arrive together on a shared connection. By default, each goes to KV.
 	Groups data.GroupReader
-	// Keys writes whole keys for the routes /import/ and /backup/rewind. By default, they cannot be used.
+	// Keys writes whole keys for imports, rewinds and deletes by prefix. By default, they cannot be used.
 	Keys wholekey.Writer
 	// Atomic runs atomic batches. By default it is nil, and they cannot be used.
 	Atomic data.AtomicSender
@@ -70,8 +70,6 @@ type Options struct {
 	// Copy copies one key to another bucket, for the route /copy/. By default it is nil, and the route cannot
 	// be used.
 	Copy admin.Copier
-	// Delete deletes one key, for the route /drop/. By default it is nil, and the route cannot be used.
-	Delete admin.Deleter
 	// Compact serves the route /compact. By default it is nil, and the route cannot be used.
 	Compact admin.Compacter
 	// LinkSetup administers links. By default it is nil, and its routes do not exist.
@@ -173,14 +171,14 @@ func New(o Options) (*Server, error) {
 		return nil, err
 	}
 	dataService := &data.Service{
-		Defaults: o.Defaults, Groups: o.Groups,
+		Defaults: o.Defaults, Groups: o.Groups, Keys: o.Keys,
 		Server: server, KV: o.KV, Watcher: o.Watch, Clock: o.Clock, Buckets: o.Buckets.Table, Keyring: o.Keyring, Audit: o.Audit,
 		HotKeys: o.HotKeys, Atomic: o.Atomic, Timeout: o.Timeout, Tracer: o.Tracer,
 	}
 	adminService := &admin.Service{
 		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Rebalancer: o.Rebalancer, Backups: o.Backups, Buckets: o.Buckets,
 		Access: o.Access, Overview: o.Overview, List: o.KV.List, Copy: o.Copy, Reach: o.Reach, DevSocket: o.DevSocket,
-		Delete: o.Delete, Compact: o.Compact, Keys: o.Keys, Links: o.LinkSetup, Audit: o.Audit,
+		Compact: o.Compact, Keys: o.Keys, Links: o.LinkSetup, Audit: o.Audit,
 		Usage: o.Usage, Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
 		SlowLog: o.SlowLog, HotKeys: o.HotKeys, LogLevel: o.LogLevel,
 	}

@@ -122,7 +122,7 @@ func checkDescribedParameters(t *testing.T, n *testServer, method, template stri
 	}
 	// The server knows these parameters, but refuses any value that would have an effect.
 	switch {
-	case method == "DELETE" && prefix == "/kv/":
+	case method == "DELETE" && template == "/kv/{bucket}/{key}":
 		described = append(described, "ttl")
 	case !slices.Contains(described, "sloppy") && slices.Contains([]string{"/counter/", "/set/", "/hash/", "/zset/", "/expire/"}, prefix):
 		described = append(described, "sloppy")

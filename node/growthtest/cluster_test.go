@@ -206,7 +206,7 @@ func (c *cluster) serve(m *member, hub *redis.Hub, waits *redis.Waits) {
 	keyring := vclock.NewKeyring(make([]byte, 32), []byte("cluster"), time.Now)
 	httpServer, err := api.New(api.Options{
 		KV: collections.Store{Sampler: sampler}, BulkKV: sampler, Keys: n.KeyWriter(), Watch: n, Clock: n.Clock(),
-		Copy: n.KeyWriter().Copy, Delete: collections.Store{Sampler: sampler}.Delete,
+		Copy:   n.KeyWriter().Copy,
 		Atomic: atomicbatch.Sender{Coordinator: n.Coordinator()}.Send, Queues: redis.QueueTransfer{Procedures: n.Coordinator()},
 		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Backups: n.Backups(), Gate: gate, Audit: audit.New(log), Log: log,
 		Defaults: defaults, Timeout: defaults.Timeout, Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(),

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/redis"
 	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/node/api/data"
+	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/transfer"
 )
 
@@ -56,7 +57,7 @@ func listRequests() map[string]bool {
 	}
 	for _, route := range slices.Concat(new(data.Service).Routes(), new(transfer.Service).Routes()) {
 		for _, method := range route.Methods {
-			if method.Name != http.MethodHead { // it shares the handler of GET
+			if method.Name != http.MethodHead && route.Ports&httpd.DataPort != 0 { // HEAD shares the handler of GET
 				all[method.Name+" "+strings.TrimSuffix(route.Path, "/")] = false
 			}
 		}

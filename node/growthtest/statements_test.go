@@ -58,6 +58,10 @@ var httpStatements = []statement{
 		cost: perItem, note: "A page of a listing.",
 		examples: []example{"GET /kv/$B?limit=20", "GET /kv/$B?limit=20&prefix=~&include=values", "GET /kv/$B?limit=20&order=desc"},
 	},
+	{
+		cost: perItem, traits: bulk, note: "A page of a delete by prefix, plus the removal of the keys' collections.",
+		examples: []example{"SET @gone v => DELETE /kv/$B?prefix=@gone"},
+	},
 	{cost: perItem, examples: []example{`POST /batch {"requests":[<{"get":"$B/~%"},>{"put":"$B/~00030","value":"v"}]}`}},
 	{
 		cost: perItem, traits: onlyLinearizable, note: "An atomic batch.",

@@ -103,8 +103,8 @@ func smallNBugs() []plantedBug {
 		{
 			name: "a drop skips a partly deleted collection", breaks: "a successful drop leaves no key",
 			pkg: "./chaos/sim", test: "TestDropFinishesAFailedDelete",
-			file: "coordinator/collections/store.go",
-			old:  "t.IsInDoubt && !c.hasHomes(key)",
+			file: "coordinator/wholekey/delete.go",
+			old:  "t.IsInDoubt && !b.HasHomes",
 			new:  "false",
 		},
 	}

@@ -87,6 +87,8 @@ func (c *apiChecker) sendValueRequests() {
 		{"put": "carts/eve", "value": {"base64": "/w=="}, "ttl": 60}]}`)
 	c.send(204, "DELETE /kv/carts/bob?overwrite=true", "")
 	c.send(404, "GET /kv/carts/bob", "")
+	c.send(200, "DELETE /kv/carts?prefix=traced&limit=1", "")
+	c.send(400, "DELETE /kv/carts?prefix="+strings.Repeat("k", 2049), "")
 }
 
 func (c *apiChecker) sendTypeRequests() {

@@ -77,7 +77,7 @@ func (s *Service) listBuckets(x *httpd.Exchange) error {
 
 // getBucket responds with the properties of a bucket.
 func (s *Service) getBucket(x *httpd.Exchange) error {
-	name, err := parseBucket(x.Path)
+	name, err := parse.Bucket(x.Path)
 	if err != nil {
 		return err
 	}
@@ -133,7 +133,7 @@ func shortDuration(d time.Duration) schema.NumberOrString {
 
 // putBucket creates a bucket or replaces all its properties.
 func (s *Service) putBucket(x *httpd.Exchange) error {
-	name, err := parseBucket(x.Path)
+	name, err := parse.Bucket(x.Path)
 	if err != nil {
 		return err
 	}
@@ -248,7 +248,7 @@ var knownDeleteParams = []parse.Param[deleteParams]{
 
 // deleteBucket removes the properties of a bucket.
 func (s *Service) deleteBucket(x *httpd.Exchange) error {
-	name, err := parseBucket(x.Path)
+	name, err := parse.Bucket(x.Path)
 	if err != nil {
 		return err
 	}
@@ -282,19 +282,4 @@ func bucketChangeError(x *httpd.Exchange, err error) error {
 	// The outcome is unknown: the change may be stored, and may still spread to other nodes.
 	x.Attempted = true
 	return err
-}
-
-// parseBucket parses a path that consists only of a bucket name.
-func parseBucket(path []byte) (string, error) {
-	name, err := parse.Unescape(string(path))
-	if err != nil {
-		return "", err
-	}
-	if strings.Contains(name, "/") {
-		return "", httpd.BadRequest("a bucket name cannot contain a slash: for a key, use /kv/{bucket}/{key}")
-	}
-	if err := (kv.Key{Bucket: name, Name: "any"}).Validate(); err != nil {
-		return "", httpd.BadRequest(err.Error())
-	}
-	return name, nil
 }

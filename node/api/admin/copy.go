@@ -2,7 +2,6 @@ package admin
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -22,7 +21,7 @@ import (
 // Copier copies the contents of one key to another, and reports whether that changed the target.
 type Copier func(ctx context.Context, from wholekey.Source, to wholekey.Target, mode wholekey.CopyMode) (changed bool, err error)
 
-// copyPageSize is the number of keys that one request of a copy or a drop handles.
+// copyPageSize is the number of keys that one request of a copy handles.
 const copyPageSize = 500
 
 type copyParams struct {
@@ -46,7 +45,7 @@ var knownCopyParams = []parse.Param[copyParams]{
 
 // copyKeys copies one page of keys from one bucket to another.
 func (s *Service) copyKeys(x *httpd.Exchange) error {
-	to, err := parseBucket(x.Path)
+	to, err := parse.Bucket(x.Path)
 	if err != nil {
 		return err
 	}
@@ -107,7 +106,7 @@ func checkCopy(p copyParams, to string) error {
 	return nil
 }
 
-// newPageListing returns the request for the next page of keys that a copy or a drop handles.
+// newPageListing returns the request for the next page of keys that a copy handles.
 func newPageListing(name, after string, sweep *coordinator.Sweep) coordinator.List {
 	return coordinator.List{Bucket: name, After: after, Limit: copyPageSize, Sweep: sweep}
 }
@@ -203,24 +202,16 @@ func mergeKeyLists(from, target coordinator.ListResult, deleteExtra bool) (keys 
 		// it as incomplete. So a key with both a value and items does not count as already copied.
 		keys = append(keys, keyToCopy{
 			ListedKey: k, inTarget: ok && (other.Values == 0 || other.Items == 0), isDeleted: ok && other.IsAbsent(), isListed: ok,
-			oldLoad: findOldLoad(&other),
+			oldLoad: wholekey.EstimateOldLoad(&other),
 		})
 		delete(inTarget, k.Name)
 	}
 	for _, k := range target.Keys {
 		if _, only := inTarget[k.Name]; only && deleteExtra {
-			keys = append(keys, keyToCopy{ListedKey: k, onlyInTarget: true, oldLoad: findOldLoad(&k)})
+			keys = append(keys, keyToCopy{ListedKey: k, onlyInTarget: true, oldLoad: wholekey.EstimateOldLoad(&k)})
 		}
 	}
 	return slices.DeleteFunc(keys, func(k keyToCopy) bool { return next != "" && k.Name > next }), next
-}
-
-// findOldLoad returns the load of a key that is about to be replaced, or 0 if the listing has not measured it.
-func findOldLoad(k *coordinator.ListedKey) int {
-	if k.Size == 0 {
-		return 0
-	}
-	return wholekey.EstimateListedLoad(k)
 }
 
 func (p *copyParams) chooseMode(k *keyToCopy) wholekey.CopyMode {
@@ -252,14 +243,6 @@ func (s *Service) planCopy(k *keyToCopy, p *copyParams, to string) wholekey.Writ
 	return w
 }
 
-func newFailedKey(name string, err error) schema.FailedKey {
-	reason := err.Error()
-	if kvErr, ok := errors.AsType[*kv.Error](err); ok {
-		reason = kvErr.Message
-	}
-	return schema.FailedKey{Key: jsontext.Text(name), Error: reason}
-}
-
 // planCopies returns the writes for the keys that the copy does not skip, in order.
 func (s *Service) planCopies(keys []keyToCopy, p *copyParams, to string) (writes []wholekey.Write) {
 	for i := range keys {
@@ -288,7 +271,7 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 		case w.IsLate && i > 0: // the first key had all of the time, so it has failed, and every page makes progress
 			rewound, out.Next = true, jsontext.Text(keys[i-1].Name)
 		case w.Err != nil:
-			out.Failed = append(out.Failed, newFailedKey(w.Key.Name, w.Err))
+			out.Failed = append(out.Failed, schema.NewFailedKey(w.Key.Name, w.Err))
 		case w.Changed:
 			out.Copied++
 		case keys[i].isDeleted:

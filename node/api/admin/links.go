@@ -61,7 +61,7 @@ func (s *Service) listLinks(x *httpd.Exchange) error {
 
 // addLink streams its progress, because the check of the existing data takes as long as a scan of the store.
 func (s *Service) addLink(x *httpd.Exchange) error {
-	name, err := parseBucket(x.Path)
+	name, err := parse.Bucket(x.Path)
 	if err != nil {
 		return err
 	}
@@ -112,7 +112,7 @@ func newLinkHandler(serve func(context.Context, linkCall) ([]byte, error), param
 		if err != nil {
 			return err
 		}
-		if c.bucket, err = parseBucket(x.Path); err != nil {
+		if c.bucket, err = parse.Bucket(x.Path); err != nil {
 			return err
 		}
 		if c.body, err = x.ReadBody(maxObjectBytes); err != nil {

@@ -84,7 +84,7 @@ func (s *Service) rewindKeys(x *httpd.Exchange) error {
 	s.Keys.WritePage(ctx, page)
 	for i, w := range page.Writes {
 		if w.Err != nil {
-			out.Steps[i].Error = newFailedKey("", w.Err).Error
+			out.Steps[i].Error = schema.NewFailedKey("", w.Err).Error
 		}
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)

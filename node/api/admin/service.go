@@ -42,8 +42,6 @@ type Service struct {
 	Copy Copier
 	// Keys serves the route /backup/rewind.
 	Keys wholekey.Writer
-	// Delete deletes one key, for the route /drop/.
-	Delete Deleter
 	// Compact serves the route /compact.
 	Compact Compacter
 	// Links is nil if the server has no routes for links. Audit logs the result of adding one.
@@ -97,7 +95,6 @@ func (s *Service) sharedRoutes() []*httpd.Route {
 func (s *Service) adminPortRoutes() []*httpd.Route {
 	return []*httpd.Route{
 		httpd.NewRoute("/copy/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Write, s.copyKeys),
-		httpd.NewRoute("/drop/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Write, s.dropKeys),
 		httpd.NewRoute("/compact", httpd.AdminPort, httpd.ScopeCluster).
 			Get(access.Admin, s.serveCompaction).
 			Post(access.Admin, s.serveCompaction),

@@ -41,12 +41,7 @@ var listParameters = []parse.Param[coordinator.List]{
 		}
 		return nil
 	}},
-	{Name: paramLimit, Set: func(l *coordinator.List, v string) (err error) {
-		if l.Limit, err = strconv.Atoi(v); err != nil || l.Limit < 1 || l.Limit > coordinator.MaxList {
-			return fmt.Errorf("%q: use 1 to %d keys", v, coordinator.MaxList)
-		}
-		return nil
-	}},
+	{Name: paramLimit, Set: func(l *coordinator.List, v string) (err error) { l.Limit, err = parseKeyLimit(v); return err }},
 	{Name: "siblings", Set: func(l *coordinator.List, v string) (err error) { l.Siblings, err = parse.Bool(v); return err }},
 	{Name: "any_n", Set: func(l *coordinator.List, v string) error {
 		anyN, err := parse.Bool(v)
@@ -59,6 +54,14 @@ var listParameters = []parse.Param[coordinator.List]{
 	{Name: "r", Set: func(l *coordinator.List, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
 	{Name: "timeout", Set: func(l *coordinator.List, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
 	httpd.TraceParam[coordinator.List](),
+}
+
+func parseKeyLimit(v string) (int, error) {
+	n, err := strconv.Atoi(v)
+	if err != nil || n < 1 || n > coordinator.MaxList {
+		return 0, fmt.Errorf("%q: use 1 to %d keys", v, coordinator.MaxList)
+	}
+	return n, nil
 }
 
 // isBucketPath reports whether a path under /kv/ names only a bucket and no key.

@@ -89,6 +89,9 @@ func (s *Service) readWriteBody(x *httpd.Exchange, c *call, limit int) ([]byte, 
 // last write wins. A context that covers no values counts as missing. A client gets such a context in the
 // response to a blind write that created a sibling.
 func (s *Service) deleteKey(x *httpd.Exchange) error {
+	if isBucketPath(x.Path) {
+		return s.deletePrefix(x)
+	}
 	c, err := s.newCall(x, deleteParams)
 	if err != nil {
 		return err

@@ -220,9 +220,10 @@ func existingItems(result coordinator.QueryResult) (items []coordinator.Entry, n
 	}
 	page := result.Pages[0]
 	if page.Next != "" && len(page.Items) > 0 {
-		next = jsontext.Text(page.Items[len(page.Items)-1].Name)
+		return page.Items, jsontext.Text(page.Items[len(page.Items)-1].Name)
 	}
-	return page.Items, next
+	// An empty page may end among removed items. It then continues at the smallest name that sorts after the last of them.
+	return page.Items, jsontext.Text(strings.TrimSuffix(page.Next, "\x00"))
 }
 
 // itemsJSON is one page of the items of a set, hash or sorted set.

@@ -7,6 +7,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
@@ -45,6 +46,8 @@ type Service struct {
 	KV      KV
 	Watcher Watcher
 	Atomic  AtomicSender
+	// Keys runs the writes of a delete by prefix.
+	Keys wholekey.Writer
 	// Groups may be nil. Each read of a shared connection then goes to KV.
 	Groups GroupReader
 	// Timeout is the default timeout of a request.
@@ -75,6 +78,7 @@ func (s *Service) Routes() []*httpd.Route {
 			Put(access.Write, s.putKey).
 			Handle(fasthttp.MethodPatch, access.Write, s.patchKey).
 			Delete(access.Write, s.deleteKey),
+		httpd.NewRoute("/drop/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Write, s.dropKeys),
 		// The handler checks access for each request of the batch separately.
 		httpd.NewRoute("/batch", httpd.AllPorts, httpd.ScopeDeferredKeys).WithKeyHeaders().Post(access.Any, s.serveBatch),
 		httpd.NewRoute("/counter/", httpd.AllPorts, httpd.ScopeBucket).WithKeyHeaders().WithMultiplexing(nil).

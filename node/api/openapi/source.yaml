@@ -32,7 +32,7 @@ info:
       `X-Starling-*` headers in requests are rejected. A field that is `null` in a request counts as omitted.
 
     An unknown path gets status 404 with the code `no_route`, and an unsupported method gets status 405. The exception is a
-    PUT or DELETE of `/kv/{bucket}`, which gets status 400 because the key is missing.
+    PUT of `/kv/{bucket}`, which gets status 400 because the key is missing.
 servers:
   - {url: /v1, description: The node and port that served this description.}
 tags:
@@ -167,6 +167,23 @@ paths:
         - {name: include, schema: {type: string, enum: [metadata, values]}, description: Adds `entries`. A page then ends after 4 MiB.}
       responses: {"200": {description: A page of keys., json: KeyPage}}
       errors: [413, 504]
+    delete:
+      operationId: deletePrefix
+      tags: [values]
+      summary: Delete one page of the keys with a prefix
+      description: >-
+        Deletes the keys' values and collections. The delete is complete only when a response has no `next`. It is not atomic, and a failed
+        request can be repeated. The default `timeout` is 60 seconds. When it ends, the response has the cursor of the first unfinished key.
+      role: write
+      parameters:
+        - {name: prefix, required: true, schema: {type: string, minLength: 1}, example: guest-, description: Selects the keys to delete.}
+        - [after, limit, timeout, trace]
+        - &quorumOnly
+          name: quorum_only
+          schema: *bool
+          description: Needs only a quorum of replicas, but can miss keys that were written with a smaller `n` than the bucket's.
+      responses: {"200": {description: The result for this page., json: DeletedPage}}
+      errors: [409, 413, 504, 507]
 
   /batch:
     post:
@@ -386,10 +403,7 @@ paths:
       role: read
       parameters:
         - after
-        - &quorumOnly
-          name: quorum_only
-          schema: *bool
-          description: Needs only a quorum of replicas, but can miss keys that were written with a smaller `n` than the bucket's.
+        - *quorumOnly
         - {name: key, schema: {type: string, minLength: 1, maxLength: 2048}, description: Exports only this key. Requires `type`.}
         - name: type
           description: Exports only lines of this type, one in each page. Requires `key`.

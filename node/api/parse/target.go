@@ -9,6 +9,21 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
+// Bucket parses a path that consists only of a bucket name.
+func Bucket(path []byte) (string, error) {
+	name, err := Unescape(string(path))
+	if err != nil {
+		return "", err
+	}
+	if strings.Contains(name, "/") {
+		return "", badRequest("a bucket name cannot contain a slash: for a key, use /kv/{bucket}/{key}")
+	}
+	if err := (kv.Key{Bucket: name, Name: "-"}).Validate(); err != nil {
+		return "", badRequest(err.Error())
+	}
+	return name, nil
+}
+
 // Target splits a raw request target into path and query. It neither decodes nor normalizes them.
 func Target(raw []byte) (path, query []byte, err error) {
 	if bytes.IndexByte(raw, '#') >= 0 {

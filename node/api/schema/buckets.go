@@ -2,6 +2,7 @@ package schema
 
 import (
 	"encoding/json"
+	"errors"
 	"strconv"
 	"time"
 
@@ -149,4 +150,20 @@ type DropResult struct {
 type FailedKey struct {
 	Key   jsontext.Text `json:"key"`
 	Error string        `json:"error"`
+}
+
+// NewFailedKey describes a key whose write has failed with err.
+func NewFailedKey(name string, err error) FailedKey {
+	reason := err.Error()
+	if kvErr, ok := errors.AsType[*kv.Error](err); ok {
+		reason = kvErr.Message
+	}
+	return FailedKey{Key: jsontext.Text(name), Error: reason}
+}
+
+// DeletedPage is the response to DELETE /kv/{bucket}, which deletes one page of the keys with a prefix.
+type DeletedPage struct {
+	Deleted int           `json:"deleted"`          // the number of keys
+	Next    jsontext.Text `json:"next,omitempty"`   // the parameter "after" for the next page; absent on the last one
+	Unread  []string      `json:"unread,omitempty"` // the nodes whose replicas were left out
 }

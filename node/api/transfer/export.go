@@ -110,17 +110,6 @@ var knownExportParams = []parse.Param[exportParams]{
 	}},
 }
 
-func parseBucket(path []byte) (string, error) {
-	name, err := parse.Unescape(string(path))
-	if err != nil {
-		return "", err
-	}
-	if err := (kv.Key{Bucket: name, Name: validName}).Validate(); err != nil {
-		return "", httpd.BadRequest(err.Error())
-	}
-	return name, nil
-}
-
 // addSubject puts the subject of a failed operation, such as a key, in front of the error's message.
 func addSubject(subject string, err error) error {
 	e, ok := errors.AsType[*kv.Error](err)
@@ -134,7 +123,7 @@ func addSubject(subject string, err error) error {
 
 // serveExport handles GET /export/{bucket}.
 func (s *Service) serveExport(x *httpd.Exchange) error {
-	name, err := parseBucket(x.Path)
+	name, err := parse.Bucket(x.Path)
 	if err != nil {
 		return err
 	}

@@ -58,7 +58,7 @@ type importer struct {
 
 // serveImport handles POST /import/{bucket}. It writes nothing if any line is invalid.
 func (s *Service) serveImport(x *httpd.Exchange) error {
-	name, err := parseBucket(x.Path)
+	name, err := parse.Bucket(x.Path)
 	if err != nil {
 		return err
 	}

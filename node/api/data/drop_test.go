@@ -1,22 +1,22 @@
-package admin
+package data
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/wholekey"
-	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // A key's name says how its deletion goes: "long" keys make progress until time runs out, "stuck" keys make none,
 // and "bad" keys fail immediately.
 func TestDropPageRewindsAfterTimeout(t *testing.T) {
-	s := &Service{Delete: func(ctx context.Context, t wholekey.Target) (bool, error) {
+	deleteKey := func(ctx context.Context, t wholekey.Target) (bool, error) {
 		switch t.Key.Name {
 		case "long", "stuck":
 			<-ctx.Done()
@@ -25,7 +25,7 @@ func TestDropPageRewindsAfterTimeout(t *testing.T) {
 			return false, errors.New("damaged")
 		}
 		return true, nil
-	}}
+	}
 	for names, want := range map[string]string{
 		"a bad c":      "deleted 2, failed [bad], more false, next end",
 		"a long z":     "deleted 2, failed [], more true, next a",
@@ -38,8 +38,12 @@ func TestDropPageRewindsAfterTimeout(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			out := schema.DropResult{Next: "end"}
-			s.dropPage(ctx, coordinator.List{Bucket: "b", After: "start"}, keyList(names, "").Keys, &out)
+			var keys []coordinator.ListedKey
+			for name := range strings.FieldsSeq(names) {
+				keys = append(keys, coordinator.ListedKey{Name: name})
+			}
+			out := droppedPage{Next: "end"}
+			new(Service).deleteListed(ctx, &coordinator.List{Bucket: "b", After: "start"}, keys, deleteKey, &out)
 			failed := make([]string, 0, len(out.Failed))
 			for _, f := range out.Failed {
 				failed = append(failed, string(f.Key))
