@@ -22,7 +22,7 @@ func stepBugs() []plantedBug {
 			name: "an atomic batch writes despite a false condition", breaks: "a batch stores all writes or none",
 			pkg: sim, test: "TestRefusedAtomicBatchStaysRefused",
 			file: "coordinator/atomicbatch/runner.go",
-			old:  "if len(failed) == 0 {",
+			old:  "if len(v.failed) == 0 {",
 			new:  "if true {",
 		},
 		{
