@@ -72,10 +72,10 @@ const (
 	// SpaceRecord, with the score u64 inserted before the member's name.
 	SpaceScore Space = 'z'
 	// SpaceSecondary holds the data of secondary indexes. The key is the ID of the index (u64), followed by the bytes that
-	// secondary.go describes.
-	SpaceSecondary Space = 'x'
+	// secondary.go describes. It lies among the spaces that every transaction writes, so it adds no others to a compaction.
+	SpaceSecondary Space = 'e'
 	// SpaceBuild holds the definition and the progress mark of each secondary index. The key is its ID (u64).
-	SpaceBuild Space = 'y'
+	SpaceBuild Space = 'f'
 	// SpaceMeta holds the metadata of the store's callers. The key is the entry's name.
 	SpaceMeta Space = 'm'
 	// SpaceStore holds the store's own metadata. The key is the entry's name.
