@@ -18,15 +18,18 @@ const opDeletePrefix = "delete prefix"
 type PrefixDelete struct {
 	After string // the [Deleted.Next] of an earlier page
 	Page  int    // the number of keys to delete per request, up to 1000
-	// W and Timeout have the same meaning as in [Write].
-	W       string
+	// Timeout limits each request, and is a minute by default.
 	Timeout time.Duration
+	// QuorumOnly goes on while nodes are down that may have the only copies of keys with a smaller n than the bucket's. Those keys can stay.
+	QuorumOnly bool
 }
 
 // Deleted is the result of [Client.DeletePrefixPage].
 type Deleted struct {
 	Count int    // the number of keys that were deleted, without those that a failed attempt had deleted
 	Next  string // empty on the last page; otherwise pass it as [PrefixDelete.After]
+	// Unread names the nodes whose replicas were left out, as in [Coverage].
+	Unread []string
 }
 
 // DeletePrefix deletes all keys whose names start with prefix, with their collections, and returns their number. It is not atomic,
@@ -49,9 +52,10 @@ func (c *Client) DeletePrefixPage(ctx context.Context, bucket, prefix string, d 
 	if d.Timeout == 0 {
 		d.Timeout = longTimeout
 	}
-	q := query(Write{W: d.W, Timeout: d.Timeout}.queryParams())
+	q := query(Write{Timeout: d.Timeout}.queryParams())
 	q.setPage(d.After, 0, d.Page)
 	q.set("prefix", prefix, true)
+	q.set("quorum_only", "true", d.QuorumOnly)
 	req := newListRequest(bucket, url.Values(q), d.Timeout)
 	req.op, req.method, req.feature = opDeletePrefix, http.MethodDelete, featurePrefixDeletes
 	if prefix == "" {
@@ -64,12 +68,10 @@ func (c *Client) DeletePrefixPage(ctx context.Context, bucket, prefix string, d 
 	var result struct {
 		Deleted int
 		Next    jsontext.Text
+		Unread  []string
 	}
-	if err = res.decodeJSON(&result); err == nil && result.Next != "" && string(result.Next) == d.After {
-		err = errNoProgress
-	}
-	if err != nil {
+	if err := res.decodeJSON(&result); err != nil { // the cursor may stay the same while a large collection is being deleted
 		return Deleted{}, &Error{Op: req.op, Key: req.key, Attempts: 1, Outcome: kv.Unknown, Err: fmt.Errorf("unexpected response: %w", err)}
 	}
-	return Deleted{Count: result.Deleted, Next: string(result.Next)}, nil
+	return Deleted{Count: result.Deleted, Next: string(result.Next), Unread: result.Unread}, nil
 }

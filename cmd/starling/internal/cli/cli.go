@@ -52,6 +52,7 @@ type commandLine struct {
 
 	Put     datacmd.PutCmd      `cmd:"" group:"data" help:"Store a value."`
 	Get     datacmd.GetCmd      `cmd:"" group:"data" help:"Print a value."`
+	Patch   datacmd.PatchCmd    `cmd:"" group:"data" help:"Change fields of a JSON document."`
 	Delete  datacmd.DeleteCmd   `cmd:"" group:"data" help:"Delete a key."`
 	List    datacmd.ListCmd     `cmd:"" group:"data" help:"List the keys in a bucket."`
 	Batch   datacmd.BatchCmd    `cmd:"" group:"data" help:"Send several reads or writes together, or atomically."`

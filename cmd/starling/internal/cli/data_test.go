@@ -198,12 +198,15 @@ func TestList(t *testing.T) {
 		"--prefix=a":          "a b\nab\n",
 		"--after=ab":          "b\nc\n%FF\n",
 		"--siblings":          "b\n",
-		"--limit=2":           "%00\n%25FF\n",
 		"--limit=2 --after=b": "c\n%FF\n",
 	} {
 		if r := starling(t, "", append([]string{"list", "carts"}, strings.Fields(args)...)...); r != (result{out: want}) {
 			t.Errorf("%s: %+v", args, r)
 		}
+	}
+	first := result{out: "%00\n%25FF\n", err: "more may follow: continue with --after='%FF'\n"}
+	if r := starling(t, "", "list", "carts", "--limit=2"); r != first {
+		t.Errorf("a first page: %+v", r)
 	}
 	var all datacmd.ListResult
 	r := starling(t, "", "list", "carts", "-o", "json")
@@ -213,7 +216,7 @@ func TestList(t *testing.T) {
 	if r := starling(t, "", "list", "nothing", "-o", "json"); r != (result{out: `{"bucket":"nothing","keys":[]}` + "\n"}) {
 		t.Errorf("empty bucket: %+v", r)
 	}
-	for _, args := range []string{"carts/a", "ca%rts", "carts --limit=-1"} {
+	for _, args := range []string{"carts/a", "ca%rts", "carts --limit=-1", "carts --equals=a", "carts --index=", "carts --index=i --prefix=a"} {
 		if r := starling(t, "", append([]string{"list"}, strings.Fields(args)...)...); r.code != base.ExitUsage {
 			t.Errorf("%s: %+v", args, r)
 		}
@@ -256,6 +259,7 @@ func TestItems(t *testing.T) {
 		"hash remove users/7 mail phone", "hash set users/7 name", "hash delete users/7",
 		"zset set games/top ann=12.5 bob=3 cid=7", "zset add games/top bob 1.5", "zset list games/top", "zset list games/top --highest --limit=1",
 		"zset list games/top --from=5 --to=10", "zset list games/top --by=name --after=ann -o json", "zset list games/top --by=name --highest",
+		"zset list games/top --after=12.5/ann --highest --limit=1 -o json",
 		"zset list games/top --after=ann", "zset set games/top ann=much", "zset remove games/top ann",
 		"expire games/top", "expire games/top 0", "expire games/top soon", "expire games/top never", "expire games/none 30m",
 		"put locks/job n1 --exclusive", "put locks/job n2 --exclusive",

@@ -9,6 +9,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/kv"
@@ -33,8 +34,7 @@ type DropResult struct {
 	KeysRemain  bool           `json:"keys_remain"` // keys failed, or were written meanwhile
 }
 
-// Run asks for confirmation, deletes the keys page by page, and then checks whether any remain. Any member can
-// delete a page, so it continues at another member if one fails.
+// Run asks for confirmation, deletes the keys page by page, and then checks whether any remain.
 func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 	out := DropResult{Bucket: d.Bucket}
 	question := "Permanently delete bucket " + base.Printable(d.Bucket) + " and all its keys?"
@@ -44,38 +44,77 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 	if err := base.RequireConfirmation(env, d.Yes, question); err != nil {
 		return out, err
 	}
-	nodes, err := Connect(ctx, d.ClusterFlags)
-	if err == nil && d.Prefix == "" {
-		err = nodes.checkDeletable(ctx, d.Bucket)
-	}
-	if err != nil {
-		return out, err
-	}
-	nodes.reportFirstRetry(env)
 	var unread base.UnreadNodes
 	defer unread.PrintNote(env)
 	progress := base.NewProgress(env, "deleted", "keys", -1)
 	defer progress.Close()
-	err = d.requestPages(ctx, nodes, false, func(page schema.DropResult) bool {
+	record := func(page schema.DropResult) {
 		out.DeletedKeys, out.Failed = out.DeletedKeys+page.Deleted, out.Failed+len(page.Failed)
 		for _, f := range page.Failed {
 			out.Failures = append(out.Failures, base.Failure{Key: kv.Key{Bucket: d.Bucket, Name: string(f.Key)}.String(), Error: f.Error})
 		}
 		unread.Add(page.Unread)
 		progress.Add(page.Deleted)
-		return true
-	})
-	if err == nil {
-		err = d.requestPages(ctx, nodes, true, func(page schema.DropResult) bool {
-			unread.Add(page.Unread)
-			out.KeysRemain = page.Found > 0
-			return !out.KeysRemain
+	}
+	var err error
+	if d.Prefix != "" {
+		err = d.WithClient(ctx, func(cl *client.Client) (err error) {
+			out.KeysRemain, err = d.deleteAtClientPort(ctx, cl, record)
+			return err
 		})
+	}
+	if d.Prefix == "" || client.CodeOf(err) == kv.CodeBadRequest { // release 0.8 deletes a prefix only on the admin port
+		out.KeysRemain, err = d.deleteAtAdminPort(ctx, env, record)
 	}
 	if err == nil {
 		return out, nil
 	}
 	return out, explainDropError(ctx, err, out.DeletedKeys)
+}
+
+// deleteAtClientPort deletes the keys with the prefix, and passes each page to record. It then checks whether any keys remain.
+func (d Drop) deleteAtClientPort(ctx context.Context, cl *client.Client, record func(schema.DropResult)) (keysRemain bool, err error) {
+	for o, more := (client.PrefixDelete{QuorumOnly: d.QuorumOnly}), true; more; more = o.After != "" {
+		page, err := cl.DeletePrefixPage(ctx, d.Bucket, d.Prefix, o)
+		if err != nil {
+			return false, err
+		}
+		record(schema.DropResult{Deleted: page.Count, Unread: page.Unread})
+		o.After = page.Next
+	}
+	for _, err := range cl.List(ctx, d.Bucket, client.List{Prefix: d.Prefix, Limit: 1}) {
+		if d.QuorumOnly && client.CodeOf(err) == kv.CodeQuorumUnreached { // a listing needs the nodes that the delete has done without
+			break
+		}
+		return err == nil, err
+	}
+	return false, nil
+}
+
+// deleteAtAdminPort is like [Drop.deleteAtClientPort], but can also empty a bucket. Any member can delete a page, so it continues at
+// another member if one fails.
+func (d Drop) deleteAtAdminPort(ctx context.Context, env *base.Env, record func(schema.DropResult)) (keysRemain bool, err error) {
+	nodes, err := Connect(ctx, d.ClusterFlags)
+	if err == nil && d.Prefix == "" {
+		err = nodes.checkDeletable(ctx, d.Bucket)
+	}
+	if err != nil {
+		return false, err
+	}
+	nodes.reportFirstRetry(env)
+	err = d.requestPages(ctx, nodes, false, func(page schema.DropResult) bool {
+		record(page)
+		return true
+	})
+	if err != nil {
+		return false, err
+	}
+	err = d.requestPages(ctx, nodes, true, func(page schema.DropResult) bool {
+		record(page)
+		keysRemain = page.Found > 0
+		return !keysRemain
+	})
+	return keysRemain, err
 }
 
 // explainDropError adds the remedy to the error that has ended a drop.

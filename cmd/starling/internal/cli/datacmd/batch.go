@@ -131,7 +131,7 @@ func convertBatchRequest(in *parse.BatchRequest) (client.BatchRequest, error) {
 	r := client.BatchRequest{
 		Op: client.BatchOp(op), Key: key, Value: client.Value{Data: []byte(valueOrZero(in.Value)), ContentType: in.ContentType, Meta: in.Meta},
 		ContentEncoding: in.ContentEncoding, TTL: valueOrZero(in.TTL).Duration, Context: in.Context, Overwrite: in.Overwrite,
-		IfMatch: valueOrZero(in.IfMatch), IfNoneMatch: valueOrZero(in.IfNoneMatch),
+		Create: in.Create, IfMatch: valueOrZero(in.IfMatch), IfNoneMatch: valueOrZero(in.IfNoneMatch),
 	}
 	if err == nil && in.WriteID != "" {
 		r.WriteID, err = kv.ParseWriteID(in.WriteID)

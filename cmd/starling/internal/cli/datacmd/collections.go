@@ -1,12 +1,10 @@
 package datacmd
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"iter"
 	"math"
 	"strconv"
 	"strings"
@@ -139,40 +137,11 @@ func (c *mutationCmd) printRemoved(env *base.Env, removed int, err error) error 
 
 // spanFlags select a range of items in a collection.
 type spanFlags struct {
-	After base.RawText `placeholder:"NAME" help:"List only the names that sort after this one."`
+	After base.RawText `placeholder:"CURSOR" help:"Continue after this name, or at the cursor that --limit has printed."`
 	Limit int          `placeholder:"N" help:"Maximum number of items."`
 }
 
-func (c spanFlags) toSpan() (client.Span, error) {
-	if c.Limit < 0 {
-		return client.Span{}, base.Usagef("--limit=%d is negative: give a number of items, or omit it to list all", c.Limit)
-	}
-	return client.Span{After: string(c.After), Limit: c.Limit}, nil
-}
-
-// printItems prints each item on its own line as it arrives. With JSON output, it collects all items into one
-// document.
-func printItems[T any](env *base.Env, p base.OutputFlags, items iter.Seq2[T, error], line func(T) string, asJSON func(T) any) error {
-	if p.IsJSON() {
-		all := []any{}
-		for item, err := range items {
-			if err != nil {
-				return err
-			}
-			all = append(all, asJSON(item))
-		}
-		return p.Print(env.Stdout, map[string]any{"items": all}, nil)
-	}
-	out := bufio.NewWriter(env.Stdout)
-	for item, err := range items {
-		if err != nil {
-			_ = out.Flush() // ignore a write error, because the error from listing is returned
-			return err
-		}
-		_, _ = fmt.Fprintln(out, line(item)) // a write error is reported later by Flush
-	}
-	return out.Flush()
-}
+func (c spanFlags) toSpan() client.Span { return client.Span{After: string(c.After), Limit: c.Limit} }
 
 func toStrings(args []base.RawText) []string {
 	all := make([]string, len(args))
@@ -350,13 +319,14 @@ type setListCmd struct {
 
 // Run lists the members of the set.
 func (c *setListCmd) Run(ctx context.Context, env *base.Env) error {
-	span, err := c.toSpan()
-	if err != nil {
-		return err
-	}
 	return c.WithClient(ctx, func(cl *client.Client) error {
-		items := cl.Set(kv.Key(c.Key)).Items(ctx, span, c.readOptions())
-		return printItems(env, c.OutputFlags, items, base.Printable, func(item string) any { return jsontext.Text(item) })
+		set := cl.Set(kv.Key(c.Key))
+		return pagePrinter[string]{
+			OutputFlags: c.OutputFlags,
+			loadPage:    func(s client.Span) (client.Page[string], error) { return set.ItemsPage(ctx, s, c.readOptions()) },
+			formatLine:  base.Printable,
+			toJSON:      func(item string) any { return jsontext.Text(item) },
+		}.printRange(env, c.toSpan())
 	})
 }
 
@@ -482,14 +452,14 @@ type fieldJSON struct {
 
 // Run lists the fields of the hash.
 func (c *hashListCmd) Run(ctx context.Context, env *base.Env) error {
-	span, err := c.toSpan()
-	if err != nil {
-		return err
-	}
 	return c.WithClient(ctx, func(cl *client.Client) error {
-		return printItems(env, c.OutputFlags, cl.Hash(kv.Key(c.Key)).Items(ctx, span, c.readOptions()),
-			func(f client.Field) string { return printableFieldName(f.Name) + "=" + base.Printable(f.Value) },
-			func(f client.Field) any { return fieldJSON{jsontext.Text(f.Name), jsontext.Text(f.Value)} })
+		hash := cl.Hash(kv.Key(c.Key))
+		return pagePrinter[client.Field]{
+			OutputFlags: c.OutputFlags,
+			loadPage:    func(s client.Span) (client.Page[client.Field], error) { return hash.ItemsPage(ctx, s, c.readOptions()) },
+			formatLine:  func(f client.Field) string { return printableFieldName(f.Name) + "=" + base.Printable(f.Value) },
+			toJSON:      func(f client.Field) any { return fieldJSON{jsontext.Text(f.Name), jsontext.Text(f.Value)} },
+		}.printRange(env, c.toSpan())
 	})
 }
 
@@ -603,28 +573,28 @@ type scoreJSON struct {
 
 // Run lists the members of the sorted set.
 func (c *zsetListCmd) Run(ctx context.Context, env *base.Env) error {
-	span, err := c.toSpan()
-	if err != nil {
-		return err
-	}
 	byName, bounded := c.By == "name", c.Highest || !math.IsInf(c.From, 0) || !math.IsInf(c.To, 0)
-	switch {
-	case byName && bounded:
+	if byName && bounded {
 		return base.Usagef("--highest, --from and --to work only with --by score")
-	case !byName && c.After != nil:
-		return base.Usagef("--after works only with --by name: use --from with the last score")
+	}
+	if !byName && c.After != nil && !bytes.Contains(c.After, []byte("/")) {
+		return base.Usagef("by score, --after takes SCORE/ITEM, such as 12.5/ann: to continue after a name, add --by name")
 	}
 	return c.WithClient(ctx, func(cl *client.Client) error {
 		set := cl.ZSet(kv.Key(c.Key))
-		items := set.ByScore(ctx, client.Scores{From: &c.From, To: &c.To, Highest: c.Highest, Limit: span.Limit}, c.readOptions())
-		if byName {
-			items = set.Items(ctx, span, c.readOptions())
-		}
-		return printItems(env, c.OutputFlags, items,
-			func(s client.Scored) string {
+		return pagePrinter[client.Scored]{
+			OutputFlags: c.OutputFlags,
+			loadPage: func(s client.Span) (client.Page[client.Scored], error) {
+				if byName {
+					return set.ItemsPage(ctx, s, c.readOptions())
+				}
+				return set.ByScorePage(ctx, client.Scores{From: &c.From, To: &c.To, Highest: c.Highest, After: s.After, Limit: s.Limit}, c.readOptions())
+			},
+			formatLine: func(s client.Scored) string {
 				return base.Printable(s.Item) + "=" + strconv.FormatFloat(s.Score, 'f', -1, 64)
 			},
-			func(s client.Scored) any { return scoreJSON{jsontext.Text(s.Item), s.Score} })
+			toJSON: func(s client.Scored) any { return scoreJSON{jsontext.Text(s.Item), s.Score} },
+		}.printRange(env, c.toSpan())
 	})
 }
 

@@ -120,7 +120,7 @@ type WriteResult struct {
 
 // Run stores the value.
 func (c *PutCmd) Run(ctx context.Context, env *base.Env) error {
-	data, err := c.readValue(env)
+	data, err := readInput(env, "value", c.Value, c.File)
 	if err != nil {
 		return err
 	}
@@ -151,16 +151,17 @@ func (c *PutCmd) Run(ctx context.Context, env *base.Env) error {
 	})
 }
 
-func (c *PutCmd) readValue(env *base.Env) ([]byte, error) {
+// readInput returns the data that a command gets as an argument, on standard input, or in a file. noun names it in errors.
+func readInput(env *base.Env, noun string, arg, file base.RawText) ([]byte, error) {
 	switch {
-	case (c.Value == nil) == (c.File == nil):
-		return nil, base.Usagef("give the value exactly once: as an argument, as - for standard input, or with --file")
-	case c.File != nil:
-		return os.ReadFile(string(c.File))
-	case string(c.Value) == "-":
+	case (arg == nil) == (file == nil):
+		return nil, base.Usagef("give the %s exactly once: as an argument, as - for standard input, or with --file", noun)
+	case file != nil:
+		return os.ReadFile(string(file))
+	case string(arg) == "-":
 		return io.ReadAll(env.Stdin)
 	}
-	return c.Value, nil
+	return arg, nil
 }
 
 // guessContentType returns the content type that this system associates with the file's extension, or else

@@ -1,11 +1,8 @@
 package datacmd
 
 import (
-	"bufio"
-	"cmp"
 	"context"
 	"fmt"
-	"iter"
 	"slices"
 	"strconv"
 	"strings"
@@ -14,7 +11,6 @@ import (
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/base/jsontext"
-	"github.com/starling-kv/starling/kv"
 )
 
 // ListCmd implements starling list.
@@ -23,10 +19,13 @@ type ListCmd struct {
 	base.OutputFlags
 
 	Prefix   base.RawText  `placeholder:"TEXT" help:"List only the keys with this prefix."`
-	After    base.RawText  `placeholder:"KEY" help:"List only the keys that follow this one."`
-	Start    base.RawText  `placeholder:"KEY" help:"List only this key and higher ones."`
-	End      base.RawText  `placeholder:"KEY" help:"List only the keys below this one."`
-	Reverse  bool          `help:"List the highest key first."`
+	Index    *string       `excludes:"prefix,siblings,n" placeholder:"NAME" help:"Select and sort the keys by their values in this index."`
+	Equals   base.RawText  `needs:"index" excludes:"start,end" placeholder:"VALUE" help:"List only the keys with this indexed value."`
+	Group    string        `needs:"index" placeholder:"TAG" help:"The key group, without braces, for an index that is per group."`
+	After    base.RawText  `placeholder:"CURSOR" help:"Continue at the cursor that --limit has printed. Without --index, it may be any key."`
+	Start    base.RawText  `placeholder:"KEY" help:"List only this key or indexed value, and higher ones."`
+	End      base.RawText  `placeholder:"KEY" help:"List only the keys or indexed values below this one."`
+	Reverse  bool          `help:"List the highest key or indexed value first."`
 	Long     bool          `help:"Also print each key's types, value size and expiry."`
 	Values   bool          `help:"Also print each key's values, quoted."`
 	Siblings bool          `help:"List only the keys with several values."`
@@ -47,7 +46,9 @@ Examples:
   starling list carts
   starling list carts --prefix a --limit 100
   starling list carts --start a --end n --reverse --values
-  starling list carts --siblings`
+  starling list carts --siblings
+  starling list users --index email --equals ann@example.com --values
+  starling list app~tag --index seen --group acme --reverse --limit 50`
 }
 
 // ListResult is the JSON output of list.
@@ -55,6 +56,7 @@ type ListResult struct {
 	Bucket  string          `json:"bucket"`
 	Keys    []jsontext.Text `json:"keys"`
 	Entries []entryJSON     `json:"entries,omitempty"` // with --long or --values
+	Next    jsontext.Text   `json:"next,omitempty"`    // the cursor for --after, if --limit has ended the listing
 }
 
 type entryJSON struct {
@@ -67,8 +69,8 @@ type entryJSON struct {
 
 // Run prints the keys.
 func (c *ListCmd) Run(ctx context.Context, env *base.Env) error {
-	if c.Limit < 0 {
-		return base.Usagef("--limit=%d is negative: give a number of keys, or omit it to list all", c.Limit)
+	if c.Index != nil && *c.Index == "" {
+		return base.Usagef("--index is empty: give one of the names that starling index list prints, or omit it")
 	}
 	if strings.Contains(c.Bucket, "/") {
 		return base.Usagef("invalid bucket %s: give only its name, such as carts, and select keys with --prefix", c.Bucket)
@@ -80,29 +82,41 @@ func (c *ListCmd) Run(ctx context.Context, env *base.Env) error {
 	defer cl.Close()
 	var covered client.Coverage
 	defer (*base.UnreadNodes)(&covered.Unread).PrintNote(env)
+	printer := pagePrinter[client.Entry]{
+		OutputFlags: c.OutputFlags, formatLine: c.formatEntry,
+		loadPage: func(s client.Span) (client.Page[client.Entry], error) { return c.loadPage(ctx, cl, s, &covered) },
+	}
 	if c.IsJSON() {
-		all := ListResult{Bucket: c.Bucket, Keys: []jsontext.Text{}}
-		if err := c.forEachEntry(ctx, cl, &covered, func(e client.Entry) { c.addEntry(&all, e) }); err != nil {
+		if err := c.prepareJSON(&printer); err != nil {
 			return err
 		}
-		return c.Print(env.Stdout, all, nil)
 	}
-	out := bufio.NewWriter(env.Stdout)
-	// a write error is reported later by Flush
-	err = c.forEachEntry(ctx, cl, &covered, func(e client.Entry) { _, _ = fmt.Fprintln(out, c.formatEntry(e)) })
-	return cmp.Or(err, out.Flush())
+	return printer.printRange(env, client.Span{After: string(c.After), Limit: c.Limit})
 }
 
-func (c *ListCmd) addEntry(all *ListResult, e client.Entry) {
-	if all.Keys = append(all.Keys, jsontext.Text(e.Key.Name)); !c.Long && !c.Values {
-		return
+// prepareJSON makes the printer write a [ListResult]. Entries come first, so that only their keys wait in memory.
+func (c *ListCmd) prepareJSON(printer *pagePrinter[client.Entry]) error {
+	bucket, err := encodeJSON(c.OutputFlags, c.Bucket)
+	if !c.Long && !c.Values {
+		printer.jsonHead = `{"bucket":` + string(bucket) + `,"keys":`
+		printer.toJSON = func(e client.Entry) any { return jsontext.Text(e.Key.Name) }
+		return err
 	}
-	if !c.Values {
-		for i := range e.Siblings {
-			e.Siblings[i].Data = nil // null in JSON, unlike an empty value
+	keys := []jsontext.Text{}
+	printer.jsonHead = `{"bucket":` + string(bucket) + `,"entries":`
+	printer.jsonTail = func() ([]byte, error) {
+		text, err := encodeJSON(c.OutputFlags, keys)
+		return append([]byte(`,"keys":`), text...), err
+	}
+	printer.toJSON = func(e client.Entry) any {
+		if keys = append(keys, jsontext.Text(e.Key.Name)); !c.Values {
+			for i := range e.Siblings {
+				e.Siblings[i].Data = nil // null in JSON, unlike an empty value
+			}
 		}
+		return entryJSON{newGetResult(e.Key, e.Object), e.Size, e.Holds, e.Expires}
 	}
-	all.Entries = append(all.Entries, entryJSON{newGetResult(e.Key, e.Object), e.Size, e.Holds, e.Expires})
+	return err
 }
 
 func (c *ListCmd) formatEntry(e client.Entry) string {
@@ -132,38 +146,53 @@ func formatValueColumns(values []client.Sibling) string {
 	return string(columns)
 }
 
-// forEachEntry calls fn with each selected key, up to --limit keys. Without --n and --r, it reads all replicas that
+// loadPage requests no more about each key than the flags ask for. Without --index, --n and --r, it reads all replicas that
 // respond, and records the unread nodes in covered.
-func (c *ListCmd) forEachEntry(ctx context.Context, cl *client.Client, covered *client.Coverage, fn func(client.Entry)) error {
+func (c *ListCmd) loadPage(
+	ctx context.Context, cl *client.Client, span client.Span, covered *client.Coverage,
+) (client.Page[client.Entry], error) {
+	if c.Index != nil {
+		return cl.QueryPage(ctx, c.Bucket, c.newQuery(span))
+	}
 	l := client.List{
-		Prefix: string(c.Prefix), After: string(c.After), Siblings: c.Siblings, N: c.N, R: c.R, Timeout: c.Timeout, Page: min(c.Limit, 1000),
+		Prefix: string(c.Prefix), After: span.After, Limit: span.Limit, Siblings: c.Siblings, N: c.N, R: c.R, Timeout: c.Timeout,
 		Start: string(c.Start), End: string(c.End), Reverse: c.Reverse,
 	}
 	if c.N == 0 && c.R == "" {
 		l.AnyN = covered
 	}
-	n := 0
-	for entry, err := range c.listEntries(ctx, cl, l) {
-		if err != nil {
-			return err
-		}
-		fn(entry)
-		if n++; n == c.Limit {
-			break
-		}
-	}
-	return nil
-}
-
-// listEntries requests no more about each key than the flags ask for.
-func (c *ListCmd) listEntries(ctx context.Context, cl *client.Client, l client.List) iter.Seq2[client.Entry, error] {
 	switch {
 	case c.Values:
-		return cl.Scan(ctx, c.Bucket, l)
+		return cl.ScanPage(ctx, c.Bucket, l)
 	case c.Long:
-		return cl.ScanMetadata(ctx, c.Bucket, l)
+		return cl.ScanMetadataPage(ctx, c.Bucket, l)
 	}
-	return func(yield func(client.Entry, error) bool) {
-		cl.List(ctx, c.Bucket, l)(func(key kv.Key, err error) bool { return yield(client.Entry{Key: key}, err) })
+	keys, err := cl.ListPage(ctx, c.Bucket, l)
+	page := client.Page[client.Entry]{Items: make([]client.Entry, len(keys.Items)), Next: keys.Next}
+	for i, key := range keys.Items {
+		page.Items[i].Key = key
 	}
+	return page, err
+}
+
+func (c *ListCmd) newQuery(span client.Span) client.Query {
+	q := client.Query{
+		Index: *c.Index, Group: c.Group, Equals: toBound(c.Equals), Start: toBound(c.Start), End: toBound(c.End), Reverse: c.Reverse,
+		After: span.After, Limit: span.Limit, Detail: client.DetailKeys, R: c.R, Timeout: c.Timeout,
+	}
+	switch {
+	case c.Values:
+		q.Detail = client.DetailValues
+	case c.Long:
+		q.Detail = client.DetailMetadata
+	}
+	return q
+}
+
+// toBound returns nil if the flag is missing. An empty flag stands for the empty string. The node parses numbers.
+func toBound(flag base.RawText) any {
+	if flag == nil {
+		return nil
+	}
+	return string(flag)
 }

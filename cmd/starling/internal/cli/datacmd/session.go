@@ -22,6 +22,7 @@ type sessionFlags struct {
 type valueClient interface {
 	Get(ctx context.Context, key kv.Key, r client.Read) (client.Object, error)
 	Put(ctx context.Context, key kv.Key, v client.Value, w client.Write) (client.Written, error)
+	Patch(ctx context.Context, key kv.Key, patch []byte, w client.Write) (client.Patched, error)
 	Delete(ctx context.Context, key kv.Key, w client.Write) (client.Written, error)
 	Batch(ctx context.Context, requests []client.BatchRequest, b client.Batch) ([]client.BatchResult, error)
 }
