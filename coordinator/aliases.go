@@ -105,6 +105,8 @@ type (
 type (
 	// List is a request to list the keys of a bucket.
 	List = list.List
+	// IndexQuery makes a [List] a query of a secondary index.
+	IndexQuery = list.IndexQuery
 	// Sweep decides which replicas a request on a whole bucket needs.
 	Sweep = list.Sweep
 	// ListResult is one page of the result of a [List].

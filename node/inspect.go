@@ -241,6 +241,9 @@ func (n *Node) describeMachine() *schema.Machine {
 	}
 	m.DiskResume, m.Development = n.Options().Storage.HighWater, n.cfg.DevSocket != ""
 	m.DiskInMemory, m.MemoryLimit = datadir.IsInMemory(n.cfg.Dir), n.cfg.MemoryLimit
+	for _, d := range n.Buckets().Indexes() {
+		m.Indexes = append(m.Indexes, d.Bucket+" "+d.Name)
+	}
 	m.Pauses, m.Paused = n.pauses.SumRecent()
 	files, err := fdlimit.Get()
 	if err != nil {

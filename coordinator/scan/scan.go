@@ -93,7 +93,7 @@ func Read[T any](ctx context.Context, from Source, r Request, read func(context.
 		return Page[T]{}, p.err
 	}
 	if p.end < len(listed.Keys) {
-		listed.Next = listed.Keys[p.end-1].Name
+		listed.Next = listed.Keys[p.end-1].Cursor()
 	}
 	clear(results[p.end:])
 	return Page[T]{Keys: results[:p.end], Next: listed.Next}, nil
@@ -203,7 +203,8 @@ type Key struct {
 	held  int // the bytes that count toward the page; guarded by pass.mu
 }
 
-// Get returns the key's values, from the listing if possible. With [coordinator.DetailMetadata], it omits the data of large values.
+// Get returns the key's values, from the listing if possible. With [coordinator.DetailMetadata], it may omit the data of large values.
+// The row of a query has no values if the key has changed, and no longer matches.
 func (k *Key) Get(ctx context.Context) (coordinator.GetResult, error) {
 	l := &k.pass.request.List
 	if k.hasListedValues() {
@@ -211,9 +212,14 @@ func (k *Key) Get(ctx context.Context) (coordinator.GetResult, error) {
 		got.Values = slices.Clone(got.Values)
 		return got, nil
 	}
-	return k.pass.from.Get(ctx, coordinator.Get{
-		Options: k.Options, Key: kv.Key{Bucket: l.Bucket, Name: k.Name}, NoValues: l.Detail == coordinator.DetailMetadata, Memory: k,
+	got, err := k.pass.from.Get(ctx, coordinator.Get{
+		Options: k.Options, Key: kv.Key{Bucket: l.Bucket, Name: k.Name}, Memory: k,
+		NoValues: l.Detail == coordinator.DetailMetadata && k.Match == nil,
 	})
+	if k.Match != nil && !k.Match.IsShownBy(&got) {
+		return coordinator.GetResult{}, err
+	}
+	return got, err
 }
 
 func (k *Key) hasListedValues() bool {

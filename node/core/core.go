@@ -405,6 +405,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Scripts: localScripts{c.opts.Scripts}, Hub: c.opts.Hub, Waits: c.opts.Waits,
 		Clocks: c.clockSync.localClocks, Changes: c.watches, ReserveReapNumbers: c.replica.ReserveReapNumbers,
 		Releases: c.releases.currentTable, Pledges: c.pledges, RedisStatus: c.opts.RedisStatus, SmallN: c.smallN.NewSyncer().Told,
+		IndexBuilds:        c.listIndexBuilds,
 		HasFallbackRecords: func(name string) (bool, error) { return migration.HasFallbackRecords(c.store, name) },
 	})
 	if err := c.store.ScanDamagedLeaves(c.repairs.exchanger.ScheduleCheck); err != nil {

@@ -281,6 +281,9 @@ func (c *Client) Names(ctx context.Context, to kv.NodeID, req message.ListReques
 	}
 	return sendViewOnceSync(c, to, req.Fence, func(f message.Fence) (message.ListReply, error) {
 		req.Fence = f
+		if req.Index != 0 {
+			return callDecoded(ctx, c, to, methodQuery, req, req.DecodeQueryReply)
+		}
 		if req.Reverse {
 			return callDecoded(ctx, c, to, methodNamesReverse, req, message.DecodeReverseListReply)
 		}

@@ -205,6 +205,10 @@ func (s *Server) buildHandlers() map[transport.Method]handler {
 	m := make(map[transport.Method]handler)
 	m[methodNames] = newHandler(s, s.listingSlots, message.DecodeListRequest, s.serveNames)
 	m[methodNamesReverse] = m[methodNames]
+	m[methodQuery] = newHandler(s, s.listingSlots, message.DecodeQueryRequest, s.serveNames)
+	if s.IndexBuilds != nil {
+		m[methodIndexBuilds] = newHandler(s, s.maintenanceSlots, decodeBucketName, s.serveIndexBuilds)
+	}
 	if s.Source != nil {
 		m[methodPull] = newHandler(s, s.pullSlots, DecodePullRequest, s.servePull)
 		m[methodReapNumbers] = newHandler(s, s.maintenanceSlots, decodeEmptyRequest, s.serveReapNumbers)

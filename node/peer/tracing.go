@@ -40,6 +40,7 @@ var tracedMethods = map[transport.Method]trace.Event{
 	methodValue:        {Kind: trace.KindRead, Text: "fetch a large value from "},
 	methodNames:        listEvent,
 	methodNamesReverse: listEvent,
+	methodQuery:        listEvent,
 	methodStore:        writeEvent,
 	methodStoreByHome:  writeEvent,
 	methodForward:      {Kind: trace.KindForward, Text: "forward the write to "},

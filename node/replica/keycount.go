@@ -19,7 +19,7 @@ func (r *Replica) CountKeys(ctx context.Context, req message.ListRequest, onSnap
 	if err != nil {
 		return 0, "", err
 	}
-	if len(r.stalePartitions(v, req.Bucket, req.N)) > 0 {
+	if len(r.stalePartitions(v, &req)) > 0 {
 		return 0, "", errMayLackKeys
 	}
 	snapshot, _, err := r.store.Snapshot(nil)
@@ -34,7 +34,7 @@ func (r *Replica) CountKeys(ctx context.Context, req message.ListRequest, onSnap
 	if err := onSnapshot(); err != nil {
 		return 0, "", err
 	}
-	if n, next, err = r.countVisibleKeys(ctx, snapshot, &req); len(r.stalePartitions(v, req.Bucket, req.N)) > 0 {
+	if n, next, err = r.countVisibleKeys(ctx, snapshot, &req); len(r.stalePartitions(v, &req)) > 0 {
 		return 0, "", errMayLackKeys
 	}
 	return n, next, err

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/index"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"
@@ -32,34 +34,47 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 	}
 	// Find the partitions in which this node's data may be incomplete. Check again after the listing, because
 	// a repair or a data loss may happen while it runs.
-	behind := r.stalePartitions(v, req.Bucket, req.N)
-	rest := storage.NameRange{Bucket: req.Bucket, Prefix: req.Prefix, After: req.After, Before: req.Before, Reverse: req.Reverse}
-	cursor := &rest.After
-	if req.Reverse {
-		cursor = &rest.Before
-	}
+	behind := r.stalePartitions(v, &req)
 	var details *detailer
 	if req.Detail != message.DetailNames {
 		// As in a read, take the numbers before the records, so that they are never too high.
 		details = &detailer{replica: r, level: req.Detail, sendsRecords: !r.hasHomes(req.Bucket), reaps: r.reapNumbers.listStored()}
 	}
+	if req.Index != 0 {
+		err = r.appendEntries(&reply, v, &req, details)
+	} else {
+		err = r.appendKeys(&reply, v, &req, details)
+	}
+	if err != nil {
+		return message.ListReply{}, clientError(err)
+	}
+	reply.OutOfSync = slices.Concat(behind, r.stalePartitions(v, &req))
+	slices.Sort(reply.OutOfSync)
+	reply.OutOfSync = slices.Compact(reply.OutOfSync)
+	reply.HasSmallN = r.hasSmallN != nil && r.hasSmallN(req.Bucket)
+	return reply, nil
+}
+
+// appendKeys fills the reply from the key index.
+func (r *Replica) appendKeys(reply *message.ListReply, v ring.View, req *message.ListRequest, details *detailer) error {
+	rest := storage.NameRange{Bucket: req.Bucket, Prefix: req.Prefix, After: req.After, Before: req.Before, Reverse: req.Reverse}
+	cursor := &rest.After
+	if req.Reverse {
+		cursor = &rest.Before
+	}
 	for len(reply.Names) < req.Limit && !details.isFull() {
 		keys, more, err := r.store.ListRange(rest, min(listBatch, req.Limit-len(reply.Names)))
 		if err != nil {
-			return message.ListReply{}, clientError(listError(err))
+			return listError(err)
 		}
-		done := r.appendNames(&reply, v, &req, keys, details)
+		done := r.appendNames(reply, v, req, keys, details)
 		if reply.More = more || done < len(keys); !reply.More {
 			break
 		}
 		*cursor = keys[done-1].Slot.Key.Name
 		runtime.Gosched()
 	}
-	reply.OutOfSync = slices.Concat(behind, r.stalePartitions(v, req.Bucket, req.N))
-	slices.Sort(reply.OutOfSync)
-	reply.OutOfSync = slices.Compact(reply.OutOfSync)
-	reply.HasSmallN = r.hasSmallN != nil && r.hasSmallN(req.Bucket)
-	return reply, nil
+	return nil
 }
 
 // appendNames adds the keys that this node owns to the reply until it is full. It returns how many keys it has examined.
@@ -160,13 +175,13 @@ func listError(err error) error {
 	}
 }
 
-// stalePartitions returns a bucket's partitions that this node owns but whose data may be incomplete, because it is
+// stalePartitions returns a listing's partitions that this node owns but whose data may be incomplete, because it is
 // catching up or may have lost records. Its replies for those partitions do not count toward a quorum.
-func (r *Replica) stalePartitions(v ring.View, name string, n int) (all []uint16) {
-	first, end := bucket.PartitionRange(name, v.Partitions(), v.Partition)
+func (r *Replica) stalePartitions(v ring.View, req *message.ListRequest) (all []uint16) {
+	first, end := bucket.PrefixPartitions(req.Bucket, cmp.Or(index.FormatTag(req.Group), req.Prefix), v.Partitions(), v.Partition)
 	for i := first; i < end; i++ {
 		p := ring.Partition(i)
-		if v.Owns(r.self, p, n) && (!r.tracker.InSync(uint16(i), v.Owners(p, kv.MaxN)) || r.hasSuspectLeaf(uint16(i))) {
+		if v.Owns(r.self, p, req.N) && (!r.tracker.InSync(uint16(i), v.Owners(p, kv.MaxN)) || r.hasSuspectLeaf(uint16(i))) {
 			all = append(all, uint16(i))
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/index"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -75,6 +76,12 @@ func addBucket(t bucket.Table, b *schema.Bucket, defaultN int) (bucket.Table, er
 		}
 		if isMigratingToHomes := len(b.NInUse) == 0 && len(b.NPending) > 0; i == 0 && !isMigratingToHomes {
 			t = endMigration(t, b.Bucket)
+		}
+	}
+	for i := 0; i < len(b.Indexes) && err == nil; i++ {
+		var d index.Definition
+		if d, err = admin.ParseIndex(b.Bucket, b.Indexes[i]); err == nil {
+			t, err = t.CreateIndex(d)
 		}
 	}
 	return t, err

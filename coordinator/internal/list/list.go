@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
+	"github.com/starling-kv/starling/internal/index"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -57,6 +58,8 @@ type List struct {
 	Start, End string
 	// Reverse lists the highest name first.
 	Reverse bool
+	// Index, if not nil, lists the keys by a secondary index.
+	Index *IndexQuery
 	// Siblings lists only keys that have several concurrent values.
 	Siblings bool
 	// Removed also lists keys that have only invisible records: tombstones, expired values, and the receipts
@@ -78,8 +81,9 @@ type List struct {
 	//  3. The home returns, and the key is alive.
 	ConfirmAbsence bool
 
-	alternative string    // ends an error that is due to keys with a smaller n: see [Sweep.Alternative]
-	stopAt      time.Time // when to return a short page, if few keys match or many must be read
+	definition  *index.Definition // that of Index; Start, End and After are then positions
+	alternative string            // ends an error that is due to keys with a smaller n: see [Sweep.Alternative]
+	stopAt      time.Time         // when to return a short page, if few keys match or many must be read
 }
 
 // chooseR returns how many replicas the listing needs: see [List.PartlyRemoved]. The options must be resolved.
@@ -107,6 +111,9 @@ func (l *List) isLate() bool { return time.Now().After(l.stopAt) }
 
 // findSharedPrefix returns a prefix of all names that l can list.
 func (l *List) findSharedPrefix() string {
+	if l.Index != nil {
+		return cmp.Or(index.FormatTag(l.Index.Group), l.Prefix)
+	}
 	n := 0
 	for n < min(len(l.Start), len(l.End)) && l.Start[n] == l.End[n] {
 		n++
@@ -119,7 +126,12 @@ func (l *List) findSharedPrefix() string {
 
 // selectNames returns a request for the names of l that follow the cursor, which is empty at the start.
 func (l *List) selectNames(cursor string) message.ListRequest {
-	req := message.ListRequest{Bucket: l.Bucket, Prefix: l.Prefix, After: findPreviousName(l.Start), Before: l.End, Reverse: l.Reverse}
+	req := message.ListRequest{Bucket: l.Bucket, Prefix: l.Prefix, After: l.Start, Before: l.End, Reverse: l.Reverse}
+	if l.Index != nil {
+		req.Index, req.Group = l.definition.ID, l.Index.Group
+	} else {
+		req.After = findPreviousName(l.Start)
+	}
 	switch {
 	case !l.Reverse:
 		req.After = max(req.After, cursor)
@@ -166,6 +178,8 @@ type ListedKey struct {
 	Read *read.GetResult
 	// IsDisputed says that the replicas of a leaderless key differ, and that one of them has visible data.
 	IsDisputed bool
+	// Match is set in the result of a query. Its Presence does not show collections.
+	Match *Match
 }
 
 // maxConcurrentReads limits how many keys a listing reads at a time, because their replicas disagree.
@@ -189,15 +203,40 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 	if l.Limit = cmp.Or(l.Limit, message.MaxList); l.Limit < 1 || l.Limit > message.MaxList {
 		return Result{}, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d keys", l.Limit, message.MaxList))
 	}
-	if max(len(l.Prefix), len(l.After), len(l.Start), len(l.End)) > kv.MaxKeyBytes {
-		return Result{}, message.WithoutOutcome(message.BadRequest("a prefix or bound is too long: use at most %d bytes", kv.MaxKeyBytes))
+	if err := l.resolveBounds(&b); err != nil {
+		return Result{}, message.WithoutOutcome(err)
 	}
 	l.R = l.chooseR()
 	trace.From(ctx).NoteQuorum(trace.Quorum{N: l.N, R: l.R.String()})
 	l.stopAt = time.Now().Add(l.Timeout / 4)
 	ctx, cancel := ls.pool.WithTimeout(ctx, l.Timeout)
 	defer cancel()
-	out := Result{Next: l.After}
+	if l.Index == nil {
+		return ls.fillPage(ctx, l, b, ls.listPage)
+	}
+	out, err := ls.fillPage(ctx, l, b, ls.queryPage)
+	if out.Next != "" {
+		out.Next = formatCursor(l.definition, out.Next)
+	}
+	return out, err
+}
+
+// resolveBounds checks the prefix and the bounds of a listing of the bucket b.
+func (l *List) resolveBounds(b *bucket.Entry) error {
+	if len(l.Prefix) > kv.MaxKeyBytes || (l.Index == nil && max(len(l.After), len(l.Start), len(l.End)) > kv.MaxKeyBytes) {
+		return message.BadRequest("a prefix or bound is too long: use at most %d bytes", kv.MaxKeyBytes)
+	}
+	if l.Index != nil {
+		return l.resolveIndex(b)
+	}
+	return nil
+}
+
+// fillPage calls extend, which is [Lister.listPage] or [Lister.queryPage], until the page is full or no key is left.
+func (ls *Lister) fillPage(
+	ctx context.Context, l List, b bucket.Entry, extend func(context.Context, quorum.Plan, List, bucket.Entry, int, *Result) (bool, error),
+) (Result, error) {
+	out, key := Result{Next: l.After}, kv.Key{Bucket: l.Bucket, Name: "-"}
 	for names := l.Limit; ; {
 		var more bool
 		before := len(out.Keys)
@@ -205,7 +244,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 			if err := p.CheckCount("r", l.R); err != nil {
 				return err
 			}
-			more, err = ls.listPage(ctx, p, l, b, names, &out)
+			more, err = extend(ctx, p, l, b, names, &out)
 			return err
 		})
 		switch {
@@ -217,7 +256,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Result, error) {
 			names = chooseNextCount(names, len(out.Keys)-before, l.Limit-len(out.Keys))
 			continue
 		}
-		if b.HasHomes && l.Detail != message.DetailNames && l.Detail != message.DetailItemSizes {
+		if b.HasHomes && l.Index == nil && l.Detail != message.DetailNames && l.Detail != message.DetailItemSizes {
 			ls.readValues(ctx, &l, out.Keys)
 		}
 		return out, nil

@@ -181,6 +181,18 @@ func (v *Session) AuthorizeKeys(needs Role, bucket, prefix string) error {
 	return v.authorizeUse(needs, usedKeys{bucket: bucket, name: prefix, isPrefix: true})
 }
 
+// FindKeyPrefix returns the prefix to which the client's derived token limits it, or "" if the client has no such limit. If the token
+// does not verify, it returns a prefix that no key has.
+func (v *Session) FindKeyPrefix() string {
+	if !v.HasDerivedToken() || v.AllowsAll(Read) {
+		return ""
+	}
+	if d, ok := verifyDerived(v.presented, v.gate.cfg.SigningKeys()); ok {
+		return d.Prefix
+	}
+	return strings.Repeat("/", kv.MaxKeyBytes+1)
+}
+
 // AuthorizeKey is like [Session.AuthorizeKeys] for a request that uses one key.
 func (v *Session) AuthorizeKey(needs Role, key kv.Key) error {
 	return v.authorizeUse(needs, usedKeys{bucket: key.Bucket, name: key.Name})

@@ -124,7 +124,12 @@ func (c *apiChecker) sendTypeRequests() {
 func (c *apiChecker) sendBucketRequests() {
 	c.send(404, "GET /buckets/copy", "")
 	c.send(200, "PUT /buckets/copy", `{"n": 3, "r": 2, "w": "quorum", "ttl": "36h", "home": true, "policy": "lww"}`)
+	c.send(200, "PUT /buckets/copy/indexes/email", `{"json": "/email"}`)
+	c.send(409, "PUT /buckets/copy/indexes/email", `{"json": "/email", "type": "number"}`)
+	c.send(200, "GET /buckets/copy/indexes", "")
 	c.send(200, "GET /buckets/copy", "")
+	c.send(200, "DELETE /buckets/copy/indexes/email", "")
+	c.send(404, "GET /kv/copy?index=email&equals=ann", "")
 	const create = `{"atomic": true, "requests": [{"put": "copy/new", "value": "v", "meta": {"a": "b"}, "if_none_match": "*"}]}`
 	c.send(200, "POST /batch", create, newWriteIDHeader())
 	c.send(412, "POST /batch", create)

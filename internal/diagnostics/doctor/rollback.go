@@ -17,6 +17,7 @@ func ExamineRollback(s State, now time.Time) []Finding {
 		return []Finding{s.explainNoCluster()}
 	}
 	e := &examination{State: s, now: now}
+	var indexes []string
 	for _, n := range s.Nodes {
 		report, reported := s.Repairs[n.Name]
 		switch {
@@ -26,7 +27,14 @@ func ExamineRollback(s State, now time.Time) []Finding {
 				n.Name, cmp.Or(s.Unresponsive[n.Name], "it is down"))
 		default:
 			e.checkLostFiles(n.Name, report)
+			if report.Machine != nil {
+				indexes = append(indexes, report.Machine.Indexes...)
+			}
 		}
+	}
+	slices.Sort(indexes)
+	for _, name := range slices.Compact(indexes) {
+		e.addf(Fail, "", "run starling index drop "+name, "0.8 does not start while a bucket has an index (%s)", name)
 	}
 	if s.Access == string(access.LocalOnly) && len(listExposed(s.Nodes, nil)) > 0 {
 		e.addf(Warn, "", "give all clients tokens, and run starling access close", "0.8 serves other machines without a token")

@@ -112,6 +112,9 @@ func (s *Service) describeBucket(name string, e bucket.Entry) schema.Bucket {
 	if e.Quota != 0 {
 		out.Quota = schema.NumberOrString(strconv.FormatUint(e.Quota, 10))
 	}
+	for _, d := range e.Indexes() {
+		out.Indexes = append(out.Indexes, DescribeIndex(d))
+	}
 	if e.HasHomes {
 		out.Home = &e.HasHomes
 	}
@@ -274,7 +277,7 @@ func (s *Service) deleteBucket(x *httpd.Exchange) error {
 // client receives.
 func bucketChangeError(x *httpd.Exchange, err error) error {
 	switch {
-	case errors.Is(err, bucket.ErrUnknown):
+	case errors.Is(err, bucket.ErrUnknown), errors.Is(err, bucket.ErrNoIndex):
 		return &kv.Error{Code: kv.CodeNotFound, Message: err.Error()}
 	case errors.Is(err, bucket.ErrRefused):
 		return refusedError(err.Error())

@@ -78,9 +78,9 @@ func (s *Service) sharedRoutes() []*httpd.Route {
 		// Any role may call this route, because the handler omits the buckets that the client may not read.
 		httpd.NewRoute("/buckets", httpd.AllPorts, httpd.ScopeCluster).Get(access.Any, s.listBuckets),
 		httpd.NewRoute("/buckets/", httpd.AllPorts, httpd.ScopeBucket).
-			Get(access.Read, s.getBucket).
-			Put(access.Admin, s.putBucket).
-			Delete(access.Admin, s.deleteBucket),
+			Get(access.Read, s.withIndexes(s.getBucket, listIndexes)).
+			Put(access.Admin, s.withIndexes(s.putBucket, putIndex)).
+			Delete(access.Admin, s.withIndexes(s.deleteBucket, dropIndex)),
 		httpd.NewRoute("/access", httpd.AllPorts, httpd.ScopeAuthenticated).Put(access.Admin, s.setAccess),
 		httpd.NewRoute("/tokens", httpd.AllPorts, httpd.ScopeAuthenticated).
 			Get(access.Admin, s.listTokens).

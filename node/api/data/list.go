@@ -24,7 +24,7 @@ type listPage struct {
 	Unread []string        `json:"unread,omitempty"` // with any_n, the nodes whose replicas were left out
 }
 
-var listParameters = []parse.Param[coordinator.List]{
+var listParameters = append([]parse.Param[coordinator.List]{
 	{Name: "prefix", Set: func(l *coordinator.List, v string) error { l.Prefix = v; return nil }},
 	{Name: paramAfter, Set: func(l *coordinator.List, v string) error { l.After = v; return nil }},
 	{Name: "start", Set: func(l *coordinator.List, v string) error { l.Start = v; return nil }},
@@ -54,7 +54,7 @@ var listParameters = []parse.Param[coordinator.List]{
 	{Name: "r", Set: func(l *coordinator.List, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
 	{Name: "timeout", Set: func(l *coordinator.List, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
 	httpd.TraceParam[coordinator.List](),
-}
+}, queryParameters...)
 
 func parseKeyLimit(v string) (int, error) {
 	n, err := strconv.Atoi(v)
@@ -81,6 +81,9 @@ func (s *Service) parseListing(x *httpd.Exchange) (coordinator.List, error) {
 	switch err := (kv.Key{Bucket: l.Bucket, Name: "-"}).Validate(); {
 	case err != nil:
 		return l, httpd.BadRequest(err.Error())
+	case l.Index != nil:
+		err := prepareQuery(x, &l)
+		return l, err
 	case l.End != "" && l.Start > l.End:
 		return l, httpd.BadRequest("start is above end: give the lower bound as start, even with order=desc")
 	}

@@ -107,6 +107,10 @@ func (x *Exchange) checkDerivedToken(role access.Role, scope Scope) error {
 	if err = cmp.Or(badBucket, err); err != nil {
 		return err
 	}
+	// The handler of a query applies the same default prefix.
+	if _, isQuery, _ := parse.FindParam(x.Query, "index"); isQuery && prefix == "" && role == access.Read && x.Route == "/kv/" {
+		prefix = x.conn.visitor.FindKeyPrefix()
+	}
 	return x.conn.visitor.AuthorizeKeys(role, bucket, prefix)
 }
 

@@ -152,12 +152,16 @@ paths:
     get:
       operationId: listKeys
       tags: [values]
-      summary: List one page of keys in bytewise order
+      summary: List one page of keys in bytewise order, or query an index
       description: The listing is complete only when a page has no `next`. Earlier pages may be empty.
+        With `index`, keys are sorted by their indexed value, `start` and `end` are such values, and `next` is opaque.
       role: read
       parameters:
         - [prefix, after, limit, n, r, timeout, trace]
         - {name: siblings, schema: *bool, description: Lists only keys with siblings.}
+        - {name: index, schema: *string, description: The secondary index to query.}
+        - {name: equals, schema: *string, description: Selects one indexed value. Cannot be combined with `start` or `end`.}
+        - {name: group, schema: *string, description: "The key group, without braces. Only a per-group index has one, and requires it."}
         - name: any_n
           schema: *bool
           description: Reads all replicas that respond, and names the other nodes in `unread`.
@@ -166,7 +170,7 @@ paths:
         - {name: order, schema: {type: string, enum: [asc, desc]}, description: The direction. The default is `asc`.}
         - {name: include, schema: {type: string, enum: [metadata, values]}, description: Adds `entries`. A page then ends after 4 MiB.}
       responses: {"200": {description: A page of keys., json: KeyPage}}
-      errors: [413, 504]
+      errors: [404, 413, 504]
     delete:
       operationId: deletePrefix
       tags: [values]
@@ -393,6 +397,34 @@ paths:
       parameters: [{name: keep_keys, schema: *bool, description: Allows the delete although the bucket has keys. The keys stay.}]
       responses: {"200": {description: The properties are deleted., json: BucketDeletion}}
       errors: [404, 409, 504]
+
+  /buckets/{bucket}/indexes:
+    parameters: [bucket]
+    get:
+      operationId: listIndexes
+      tags: [buckets]
+      summary: List the secondary indexes of a bucket, with the progress of their builds
+      role: read
+      responses: {"200": {description: The indexes., json: IndexList}}
+
+  /buckets/{bucket}/indexes/{name}:
+    parameters: [bucket, {name: name, in: path, required: true, schema: *string, description: The name of the index.}]
+    put:
+      operationId: createIndex
+      tags: [buckets]
+      summary: Create a secondary index
+      description: The nodes build it in the background. The same definition again succeeds, and another one gets 409.
+      role: admin
+      requestBody: {json: IndexDefinition}
+      responses: {"200": {description: The index exists., json: IndexChange}}
+      errors: [409, 413, 504]
+    delete:
+      operationId: dropIndex
+      tags: [buckets]
+      summary: Remove a secondary index
+      role: admin
+      responses: {"200": {description: The index is removed., json: IndexChange}}
+      errors: [404, 504]
 
   /export/{bucket}:
     parameters: [bucket]
@@ -1514,6 +1546,17 @@ components:
         quota: {description: "The size at which the bucket stops growing, in bytes or with a unit such as `10GB`."}
         reap_after: {description: "How long tombstones are kept, in seconds or as a duration such as `10m`."}
       examples: [{n: 3, w: quorum, ttl: 36h}, {home: true}]
+    IndexDefinition:
+      type: object
+      required: [json]
+      additionalProperties: false
+      properties:
+        name: {type: string, description: Must equal the name in the path.}
+        json: {type: string, maxLength: 256, description: A JSON pointer (RFC 6901) to the indexed field.}
+        type: {type: string, enum: [string, number], description: The default is `string`.}
+        per_group: {type: boolean, description: Indexes each key group separately. A query then reads only one group's replicas.}
+        unique: {type: boolean, description: Allows each value once in a key group of a linearizable bucket. Implies `per_group`.}
+      examples: [{json: /email}]
     BucketDeletion:
       type: object
       required: [bucket, deleted]

@@ -29,6 +29,8 @@ type Bucket struct {
 
 	// The remaining fields are read-only. The server ignores them in a request.
 
+	// Indexes are the bucket's secondary indexes, which have routes of their own.
+	Indexes []Index `json:"indexes,omitempty"`
 	// Strict is true if a read is guaranteed to see earlier writes, provided that neither overrides n, r or
 	// w.
 	Strict bool `json:"strict"`

@@ -150,6 +150,8 @@ type Machine struct {
 	Pauses    int        `json:"pauses,omitempty"`
 	Paused    float64    `json:"paused_seconds,omitempty"`
 	Resources *Resources `json:"resources,omitempty"`
+	// Indexes names the secondary indexes that the node knows, each as BUCKET NAME.
+	Indexes []string `json:"indexes,omitempty"`
 	// Quotas lists the buckets that have a quota.
 	Quotas []QuotaState `json:"quotas,omitempty"`
 	// Sync is how long recent writes typically took to sync to disk, or 0 before the first such write.

@@ -63,6 +63,7 @@ type commandLine struct {
 	Hash    datacmd.HashCmd     `cmd:"" group:"data" help:"Change or list a hash (fields with values)."`
 	ZSet    datacmd.ZSetCmd     `cmd:"" group:"data" name:"zset" help:"Change or list a sorted set (items with scores)."`
 	Bucket  datacmd.BucketCmd   `cmd:"" group:"data" help:"Manage buckets and their settings."`
+	Index   datacmd.IndexCmd    `cmd:"" group:"data" help:"Manage secondary indexes on JSON fields."`
 	Export  exportcmd.ExportCmd `cmd:"" group:"data" help:"Write a bucket as JSON Lines."`
 	Import  datacmd.ImportCmd   `cmd:"" group:"data" help:"Import CSV, JSON, an export, a directory or a Redis database."`
 	Verify  datacmd.VerifyCmd   `cmd:"" group:"data" help:"Check an imported directory through every node."`

@@ -68,6 +68,7 @@ func (s *Cluster) restoreBuckets(ctx context.Context, selected string, notes io.
 		if err := s.createBucket(ctx, missing[name], notes); err != nil {
 			return nil, fmt.Errorf("restore the properties of bucket %s: %w", name, err)
 		}
+		createIndexes(ctx, s.Client, name, missing[name].Indexes, notes)
 	}
 	return created, nil
 }
@@ -75,6 +76,7 @@ func (s *Cluster) restoreBuckets(ctx context.Context, selected string, notes io.
 // createBucket sets a bucket's properties. It leaves out a home zone that the cluster refuses, because a backup must
 // also fit a cluster with other zones.
 func (s *Cluster) createBucket(ctx context.Context, b schema.Bucket, notes io.Writer) error {
+	b.Indexes = nil // release 0.8 refuses the field
 	properties, err := json.Marshal(b)
 	if err != nil {
 		return err

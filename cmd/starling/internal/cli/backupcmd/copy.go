@@ -34,7 +34,7 @@ type BucketCopyCmd struct {
 // Help returns the long description that --help prints for the command.
 func (*BucketCopyCmd) Help() string {
 	return `Keys that are identical in both buckets are skipped, and keys that differ are overwritten.
-A second run is therefore fast, and resumes an interrupted copy.
+A second run is therefore fast, and resumes an interrupted copy. TO also gets the indexes of FROM.
 
 Examples:
   starling bucket set jobs~one --policy lww --home
@@ -84,6 +84,9 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 	progress.Close()
 	if ctx.Err() != nil {
 		return fmt.Errorf("interrupted after %s: run the same command again to resume", english.Plural(out.Copied+out.Same, "key", ""))
+	}
+	if err == nil {
+		err = copyIndexes(ctx, nodes.Client, c.From, c.To, env.Stderr)
 	}
 	if reported, ok := errors.AsType[*kv.Error](err); ok {
 		return base.WithExitCode(base.ExitCode(err), errors.New(reported.Message))
