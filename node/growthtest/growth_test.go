@@ -186,6 +186,16 @@ func (c *cluster) fill(n int) {
 		c.send("PFADD @hll a b")
 	}
 	c.send("SADD @three m00030 m00031 other ; ZADD @zthree 1 m00030 2 m00031 3 other")
+	c.fillIndexedBucket(n)
+}
+
+func (c *cluster) fillIndexedBucket(n int) {
+	c.send(`PUT /buckets/documents/indexes/n {"json":"/n"}`)
+	for from := 0; from < n; from += small {
+		puts := repeat(`{"put":"documents/%","value":"{\"n\":\"%\"}","overwrite":true},`, from, min(from+small, n))
+		c.send(`POST /batch {"requests":[` + strings.TrimSuffix(puts, ",") + "]}")
+	}
+	c.pass(time.Second) // for the build
 }
 
 func (c *cluster) fillCollections(prefix string, n int) {

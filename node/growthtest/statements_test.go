@@ -59,6 +59,10 @@ var httpStatements = []statement{
 		examples: []example{"GET /kv/$B?limit=20", "GET /kv/$B?limit=20&prefix=~&include=values", "GET /kv/$B?limit=20&order=desc"},
 	},
 	{
+		cost: perItem, note: "A page of a query, plus the deleted entries in its range that no compaction has removed yet.",
+		examples: []example{"GET /kv/documents?index=n&limit=20&include=values", "GET /kv/documents?index=n&equals=00030"},
+	},
+	{
 		cost: perItem, traits: bulk, note: "A page of a delete by prefix, plus the removal of the keys' collections.",
 		examples: []example{"SET @gone v => DELETE /kv/$B?prefix=@gone"},
 	},

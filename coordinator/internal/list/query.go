@@ -22,7 +22,7 @@ import (
 // each decides whether it is a row.
 
 // IndexQuery makes a [List] a query of a secondary index. Start and End are then indexed values, and After is opaque.
-// A key has one row for each of its values that the query selects.
+// Siblings and Sweep must not be set. A key has one row for each of its values that the query selects.
 type IndexQuery struct {
 	Name   string
 	Group  string  // the key group, without braces; only a per-group index has one
@@ -71,8 +71,6 @@ func (l *List) resolveIndex(b *bucket.Entry) error {
 	switch {
 	case err != nil:
 		return &kv.Error{Code: kv.CodeNotFound, Message: err.Error()}
-	case l.Siblings || l.Sweep != nil:
-		return message.BadRequest("a query of an index cannot use siblings or any_n: omit them")
 	case q.Equals != nil && l.Start+l.End != "":
 		return message.BadRequest("equals cannot be combined with start or end: use one or the other")
 	case d.NeedsGroup() && q.Group == "":

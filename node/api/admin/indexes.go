@@ -42,7 +42,7 @@ func (s *Service) withIndexes(forBucket httpd.Handler, forIndexes func(*httpd.Ex
 			return forBucket(x)
 		}
 		var r indexRequest
-		if r.bucket, err = parseBucket(bucket); err != nil {
+		if r.bucket, err = parse.Bucket(bucket); err != nil {
 			return err
 		}
 		if r.name, err = parse.Unescape(string(name)); err != nil {

@@ -29,8 +29,11 @@ func makeQuery(l *coordinator.List) *coordinator.IndexQuery {
 // The replicas leave out all other keys before they count a page, so those can affect neither a cursor nor the length of a page. A
 // derived token must also stay within its own key group. Otherwise it could make every node search the entries of other users.
 func prepareQuery(x *httpd.Exchange, l *coordinator.List) error {
-	if l.Index.Name == "" {
+	switch {
+	case l.Index.Name == "":
 		return httpd.BadRequest("equals and group need an index: add index=NAME")
+	case l.Siblings || l.Sweep != nil:
+		return httpd.BadRequest("a query of an index cannot use siblings or any_n: omit them")
 	}
 	l.ConfirmAbsence = true
 	allowed := x.Visitor().FindKeyPrefix()
