@@ -82,6 +82,27 @@ func (s *shard) checkInvariants(t *rapid.T) {
 	}
 }
 
+// TestChurnTouchesLittleMemory replaces a constant amount of data many times. Memory that was never written is not resident.
+func TestChurnTouchesLittleMemory(t *testing.T) {
+	const live, valueBytes = 1000, 1000
+	c, value := newCache(t, 16<<20), bytes.Repeat([]byte("v"), valueBytes)
+	name := func(i int) []byte { return fmt.Appendf(nil, "key %d", i) }
+	for i := range 40 * live {
+		c.Set(name(i), value)
+		if _, ok := c.HasGet(nil, name(max(i-live, 0))); !ok {
+			t.Fatalf("key %d was evicted", i-live)
+		}
+		c.Del(name(i - live))
+	}
+	touched := 0
+	for i := range c.shards {
+		touched += len(bytes.TrimRight(c.shards[i].memory[ringStart:], "\x00"))
+	}
+	if touched > 4*live*valueBytes {
+		t.Errorf("%d bytes of data have touched %d bytes of the cache", live*valueBytes, touched)
+	}
+}
+
 // TestUpdatesTakeNoRoom checks the cache's main property: keys that fit stay cached, no matter how often they
 // are updated, even if their values occasionally grow a little.
 func TestUpdatesTakeNoRoom(t *testing.T) {

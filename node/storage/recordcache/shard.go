@@ -31,6 +31,9 @@ const (
 	manyGaps = (shardSize - ringStart) / 16
 	maxMoves = 32 // maximum number of entries moved to make room for one insertion
 
+	// minSparseGaps is one page. Closing fewer gaps would save no memory.
+	minSparseGaps = 4 << 10
+
 	// MaxPair is the largest combined size of a key and its value that is cached, in bytes.
 	MaxPair = 32 << 10
 )
@@ -87,11 +90,35 @@ func (s *shard) set(tag uint16, key, value []byte) (full bool) {
 		return false
 	}
 	size = (size + unit - 1) &^ (unit - 1)
+	if s.isSparse() {
+		s.closeGaps()
+	}
 	full = s.makeRoom(size)
 	entry(s.memory[s.next:]).encode(size, tag, key, value)
 	s.addSlot(tag, s.next)
 	s.advanceNext(size)
 	return full
+}
+
+// isSparse reports whether the entries begin at the start of the ring buffer, and most of them are deleted.
+func (s *shard) isSparse() bool {
+	return s.gaps >= minSparseGaps && s.first == ringStart && s.next > ringStart && 2*s.gaps > s.next-ringStart
+}
+
+// closeGaps moves the live entries of a sparse shard together. Otherwise a few records that keep being replaced would wander through the
+// whole ring buffer, and make all its memory resident.
+func (s *shard) closeGaps() {
+	end := ringStart
+	for at := ringStart; at < s.next; {
+		e := entry(s.memory[at:])
+		size := e.size()
+		if e.keyLen() > 0 {
+			s.setSlot(s.slotOf(e.tag(), at), slotValue(e.tag(), end))
+			end += copy(s.memory[end:], e[:size])
+		}
+		at += size
+	}
+	s.next, s.free, s.gaps = end, shardSize-end, 0
 }
 
 // makeRoom frees size contiguous bytes at s.next, and one index slot. It reports whether it had to move or
