@@ -35,6 +35,7 @@ var lowInternal = []layer{
 	{path: "internal/base/fdlimit", rank: 0},
 	{path: "internal/base/notify", rank: 0},
 	{path: "internal/base/keytable", rank: 0},
+	{path: "internal/base/hostmemory", rank: 0},
 	{path: "internal/base/hugepage", rank: 0},
 	{path: "internal/dev/trials", rank: 0},
 	{path: "internal/dev/releasedata", rank: 0},

@@ -5,9 +5,9 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/dgraph-io/badger/v4/table"
 
+	"github.com/starling-kv/starling/internal/base/hostmemory"
 	"github.com/starling-kv/starling/node/storage/internal/fileio"
 )
 
@@ -28,11 +28,7 @@ type readAhead struct {
 // estimatePageCache returns how many bytes of tables the page cache can probably hold: half of the memory of the
 // process's cgroup, or of the machine.
 func estimatePageCache() uint64 {
-	memory, _ := memlimit.FromSystem() // on error this is 0, which turns read-ahead off to be safe
-	if limit, err := memlimit.FromCgroup(); err == nil {
-		memory = min(memory, limit)
-	}
-	return memory / 2
+	return hostmemory.Lower(hostmemory.Read()) / 2 // if both are unknown, 0 turns read-ahead off to be safe
 }
 
 // turnOffInNew disables the kernel's read-ahead for the table files that it has not handled yet. It does

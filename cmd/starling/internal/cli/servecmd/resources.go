@@ -6,12 +6,12 @@ import (
 	"runtime/debug"
 	"sync"
 
-	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/dustin/go-humanize"
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/base/fdlimit"
+	"github.com/starling-kv/starling/internal/base/hostmemory"
 	"github.com/starling-kv/starling/internal/base/hugepage"
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/node"
@@ -88,8 +88,7 @@ func (c *ServeCmd) planMemory(getenv func(string) string, host hostMemory) (memo
 type hostMemory struct{ machine, container uint64 }
 
 func readHostMemory() hostMemory {
-	machine, _ := memlimit.FromSystem() // both return 0 with an error
-	container, _ := memlimit.FromCgroup()
+	machine, container := hostmemory.Read()
 	return hostMemory{machine, container}
 }
 
