@@ -162,11 +162,9 @@ func (u usageSample) addNode(site *soakSite, n *clustertest.Node) (failures erro
 	}
 	u[storedRecords] += float64(bytes.Count(fetch(fmt.Sprint("/v1/replica?brief=true&partition=0-", soakPartitions-1)), []byte("\n")))
 	u[cpuMicros] += float64(site.soak.exitedCPU[n].Microseconds())
-	if n.Slot == 0 { // these files show the cause of a leak without another run
-		for kind, content := range files {
-			name := fmt.Sprintf("%s-%04.0fs.%s", n.Name, time.Since(site.soak.began).Seconds(), kind)
-			failures = cmp.Or(failures, os.WriteFile(filepath.Join(site.T.ArtifactDir(), name), content, 0o600))
-		}
+	for kind, content := range files { // these files show the cause of a leak without another run
+		name := fmt.Sprintf("%s-%04.0fs.%s", n.Name, time.Since(site.soak.began).Seconds(), kind)
+		failures = cmp.Or(failures, os.WriteFile(filepath.Join(site.T.ArtifactDir(), name), content, 0o600))
 	}
 	return cmp.Or(failures, u.addProcess(n.PID()), u.addDirectory(n.DataDir()),
 		u.addField(heapMB, files["metrics"], "go_gc_heap_live_bytes ", 1e-6))
