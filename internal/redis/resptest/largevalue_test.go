@@ -1,9 +1,14 @@
 package resptest
 
 import (
+	"encoding/binary"
+	"hash/crc32"
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/base/wire"
+	"github.com/starling-kv/starling/kv"
 )
 
 // A procedure loads a large string only when a command needs its bytes, which may be after other commands have changed the key.
@@ -71,4 +76,21 @@ func TestArgumentsAreLimitedToMaxValue(t *testing.T) {
 	}
 	c.expect(t, `EVAL "return redis.call('RESTORE', KEYS[1], 0, redis.call('DUMP', KEYS[1]), 'REPLACE')" 1 `+key, "OK")
 	c.expect(t, "STRLEN "+key, strconv.Itoa(maxValue))
+}
+
+// A payload can come from a cluster with a higher max-value.
+func TestRestoreObeysMaxValue(t *testing.T) {
+	c, key, large := connect(t), t.Name(), strings.Repeat("x", maxValue+1)
+	c.expect(t, "SET "+key+" old", "OK")
+	for _, part := range []struct {
+		kind       kv.ItemKind
+		name, data string
+	}{{0, "", large}, {kv.ItemHash, "f", large}, {kv.ItemHash, large, "v"}, {kv.ItemSet, large, ""}, {kv.ItemList, "", large}} {
+		payload := wire.AppendString(wire.AppendString(append([]byte("STARLING\x01"), byte(part.kind)), part.name), part.data)
+		payload = binary.BigEndian.AppendUint32(payload, crc32.ChecksumIEEE(payload))
+		if got := c.do("RESTORE", key, "0", string(payload), "REPLACE"); got != valueTooLarge {
+			t.Errorf("RESTORE of a large part of kind %d: %.100s", part.kind, got)
+		}
+		c.expect(t, "GET "+key, `"old"`)
+	}
 }
