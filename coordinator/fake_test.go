@@ -172,7 +172,7 @@ func (w *world) addNode(id kv.NodeID, view ring.View) *node {
 			b.Last.At = w.switched
 			return b, nil
 		},
-		Defaults: Defaults{N: 3, Timeout: 2 * time.Second},
+		Defaults: Defaults{N: 3, Timeout: 2 * time.Second}, HeapBytes: fakeHeapBytes,
 	}, w)
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -357,6 +357,7 @@ var inputRows = []row{
 		number:   27,
 		promise:  "Oversized batches, contexts and compressed input use at most twice the stated memory limit, and get a 4xx within 50 ms.",
 		short:    promiseTest("Oversized", 3),
+		full:     promiseTest("Oversized", 3) + " && " + promiseTest("ManyItems", 1),
 		headline: []string{`HTTP|Redis|at most \S+ MB`},
 		quiet:    true,
 	},

@@ -122,7 +122,7 @@ type AssignRequest struct {
 // SlotState is a consistent snapshot of the stored records that an [AssignRequest] updates. It is passed to
 // Decide, which may keep the records but not the slice that holds them.
 type SlotState struct {
-	Records []kv.Record // one record for each element of AssignRequest.Slots, in the same order
+	Records []kv.Record // one record for each element of AssignRequest.Slots, in the same order; Decide may change the slice
 	// Session changes whenever the store restarts. A node uses each of its IDs in version vectors only during
 	// the session in which it created that ID.
 	Session uint64

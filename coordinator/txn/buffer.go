@@ -30,7 +30,11 @@ type Source interface {
 	CountScores(ctx context.Context, q kv.Scores) (uint64, error)
 	Count(ctx context.Context, kind kv.ItemKind) (uint64, error)
 	Mutate(ctx context.Context, ops []kv.Op, readSet coordinator.ReadSet) error
+	ReserveMemory(n int) error
 }
+
+// itemBytes is the memory of a buffered item, apart from its name and its values.
+const itemBytes = 800
 
 // WriteBuffer is the private view that an atomic command or script has of one key: the stored records with
 // its own uncommitted writes applied. The buffer reads the clock only once, at the first access, so nothing
@@ -53,14 +57,16 @@ type WriteBuffer struct {
 	// even if a later write restores the old expiry.
 	expiryChanged bool
 
-	mayCut   bool // see [coordinator.KeyState.MayCut]
-	siblings int  // see [coordinator.KeyState.Siblings]
-	isCut    bool // the commit begins by removing all stored data of the key: see [WriteBuffer.cutKey]
+	mayCut bool // see [coordinator.KeyState.MayCut]
+	// maxChanges is [coordinator.KeyState.MaxChanges].
+	maxChanges int
+	siblings   int  // see [coordinator.KeyState.Siblings]
+	isCut      bool // the commit begins by removing all stored data of the key: see [WriteBuffer.cutKey]
 	// tombstoneBytes is how much of the commit the removals of whole collections take. The buffers of a group share it.
 	tombstoneBytes *int
 
-	journal       []*undoEntry // the undo log since the last [WriteBuffer.Savepoint]
-	savedExpiryOp kv.Op        // the value of expiryOp at the last savepoint
+	journal       []undoEntry // the undo log since the last [WriteBuffer.Savepoint]
+	savedExpiryOp kv.Op       // the value of expiryOp at the last savepoint
 
 	prefix changedPrefix // sorted set members that the script has already changed, so that queries need not reread them
 }
@@ -73,12 +79,13 @@ type item struct {
 
 	collection *collection // the collection that holds the item; nil for the key's value
 	journaled  bool        // the undo log has an entry for the item
+	isTouched  bool        // the item may differ from the stored one
 }
 
 // undoEntry holds the state of an item before a change.
 type undoEntry struct {
 	item   *item
-	before item
+	before *item  // nil if the item was as stored, which saves a large change half of its memory
 	uncut  func() // restores the collections, if the change was [WriteBuffer.cutKey]
 }
 
@@ -115,6 +122,13 @@ type collection struct {
 	// These counters summarize the items that were read or changed so far. They are kept up to date, so that
 	// a command in a long transaction need not iterate over all items.
 	visible, added, removed, changed int
+}
+
+func (c *collection) addItem(name string, i *item) {
+	if c.known == nil {
+		c.known = make(map[string]*item)
+	}
+	c.known[name] = i
 }
 
 func (c *collection) noteTail(name, tail string) {
@@ -183,7 +197,10 @@ func (buf *WriteBuffer) open(ctx context.Context, key kv.Key) error {
 	if got.Now == 0 {
 		got.Now = buf.clock.Stamp()
 	}
-	buf.mayCut, buf.siblings = got.MayCut, got.Siblings
+	if err := buf.source.ReserveMemory(int(min(got.Own.Bytes(), kv.InlineLimit))); err != nil { // a larger value is loaded on demand
+		return err
+	}
+	buf.mayCut, buf.siblings, buf.maxChanges = got.MayCut, got.Siblings, got.MaxChanges
 	buf.loadValue = got.LoadValue
 	buf.author = kv.Author{
 		Stamp: got.Now, Session: math.MaxUint64, Mint: func() vclock.Actor { return 1 }, TTL: got.TTL, Home: true,
@@ -194,7 +211,7 @@ func (buf *WriteBuffer) open(ctx context.Context, key kv.Key) error {
 	buf.opened, buf.own = true, item{stored: own, current: own}
 	for _, kind := range itemKinds {
 		existed := slices.Contains(got.Kinds, kind)
-		buf.kinds[kind] = collection{kind: kind, existed: existed, complete: !existed, known: map[string]*item{}}
+		buf.kinds[kind] = collection{kind: kind, existed: existed, complete: !existed}
 	}
 	return nil
 }
@@ -224,10 +241,14 @@ func (buf *WriteBuffer) loadItems(ctx context.Context, items []kv.Item) error {
 			return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf("unknown item kind %d", i.Kind)}
 		}
 		c := &buf.kinds[i.Kind]
-		if _, known := c.known[i.Name]; !known && c.complete {
-			c.known[i.Name] = &item{collection: c}
-		} else if !known {
+		switch _, known := c.known[i.Name]; {
+		case known:
+		case !c.complete:
 			missing = append(missing, i)
+		default:
+			if err := buf.addStored(i, kv.Record{}, false); err != nil {
+				return err
+			}
 		}
 	}
 	for chunk := range slices.Chunk(missing, coordinator.MaxOps) {
@@ -236,24 +257,31 @@ func (buf *WriteBuffer) loadItems(ctx context.Context, items []kv.Item) error {
 			return err
 		}
 		for n, i := range chunk {
-			buf.addStored(i, got[n], false)
+			if err := buf.addStored(i, got[n], false); err != nil {
+				return err
+			}
 		}
 	}
 	return nil
 }
 
 // addStored adds an item with its stored record r to the buffer, unless the buffer already has the item.
-func (buf *WriteBuffer) addStored(at kv.Item, r kv.Record, listed bool) {
+func (buf *WriteBuffer) addStored(at kv.Item, r kv.Record, listed bool) error {
 	c := &buf.kinds[at.Kind]
 	if tail, ok := r.NameTail(); ok && listed {
 		c.noteTail(at.Name, string(tail.Value.Inline))
 	}
-	if c.known[at.Name] == nil {
-		r = buf.author.Lives(at, r)
-		i := &item{stored: r, current: r, collection: c}
-		c.known[at.Name] = i
-		i.adjustCounts(1)
+	if c.known[at.Name] != nil {
+		return nil
 	}
+	if err := buf.source.ReserveMemory(itemBytes + len(at.Name) + int(r.Bytes())); err != nil {
+		return err
+	}
+	r = buf.author.Lives(at, r)
+	i := &item{stored: r, current: r, collection: c}
+	c.addItem(at.Name, i)
+	i.adjustCounts(1)
+	return nil
 }
 
 // nextStart returns the name at which a range continues after the page p, or "" if p is the last page.
@@ -313,7 +341,7 @@ func (buf *WriteBuffer) Pending() (ops, size int) {
 	return ops, size
 }
 
-// Commit stores all buffered writes atomically.
+// Commit stores all buffered writes atomically. The buffer cannot be used afterward.
 func (buf *WriteBuffer) Commit(ctx context.Context) error {
 	if !buf.opened {
 		return nil
@@ -322,6 +350,7 @@ func (buf *WriteBuffer) Commit(ctx context.Context) error {
 	if len(ops) == 0 {
 		return nil
 	}
+	*buf = WriteBuffer{source: buf.source} // the commit needs the memory
 	return buf.source.Mutate(ctx, ops, readSet)
 }
 

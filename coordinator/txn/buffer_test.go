@@ -62,6 +62,8 @@ func (c *fakeSource) Open(context.Context) (got coordinator.KeyState, err error)
 	return got, nil
 }
 
+func (*fakeSource) ReserveMemory(int) error { return nil }
+
 func (c *fakeSource) Items(_ context.Context, items []kv.Item) (got []kv.Record, err error) {
 	c.itemReads++
 	for _, i := range items {

@@ -20,6 +20,8 @@ const (
 	maxTombstoneBytes = coordinator.ObjectBytes * 3 / 4
 	// quickTombstoneBytes replaces that limit where a cut can do the same job. It allows about 1,300 items.
 	quickTombstoneBytes = 128 << 10
+	// modestTombstoneBytes allows about 20,000 items.
+	modestTombstoneBytes = 2 << 20
 	// minCutItems is the size below which a key's tombstones cost less than a cut and its sweep.
 	minCutItems = 16
 	// maxLoadedBytes limits the values that are read in order to remove the items of one collection.
@@ -31,10 +33,10 @@ var errTooLargeToClear = &kv.Error{
 	Message: "the collection is too large to be removed atomically: remove its items in parts, or delete the whole key in a separate request",
 }
 
-// FitsAsTombstones reports whether one commit has room to remove that many items of a key one by one. nameBytes is the
-// total length of their names.
+// FitsAsTombstones reports whether one commit can remove that many items of a key one by one, even on a node with little memory.
+// nameBytes is the total length of their names.
 func FitsAsTombstones(key kv.Key, items, nameBytes int) bool {
-	return estimateTombstones(key, items)+nameBytes <= maxTombstoneBytes
+	return estimateTombstones(key, items)+nameBytes <= modestTombstoneBytes
 }
 
 func estimateTombstones(key kv.Key, items int) int {
@@ -53,7 +55,11 @@ func (buf *WriteBuffer) Clear(ctx context.Context, m coordinator.Mutation, kinds
 	} else if isBetter {
 		return buf.clearByCut(ctx, kinds)
 	}
-	items, size, err := buf.loadCollections(ctx, kinds, maxTombstoneBytes-*buf.tombstoneBytes)
+	room := maxTombstoneBytes
+	if buf.mayCut && buf.maxChanges > 0 {
+		room = min(room, estimateTombstones(kv.Key{}, buf.maxChanges))
+	}
+	items, size, err := buf.loadCollections(ctx, kinds, room-*buf.tombstoneBytes)
 	if errors.Is(err, errTooLargeToClear) && buf.mayCut {
 		return buf.clearByCut(ctx, kinds)
 	}
@@ -160,7 +166,9 @@ func (buf *WriteBuffer) loadCollection(ctx context.Context, c *collection, room 
 			return err
 		}
 		for n, name := range page.Names {
-			buf.addStored(kv.Item{Kind: c.kind, Name: name}, page.Records[n], true)
+			if err := buf.addStored(kv.Item{Kind: c.kind, Name: name}, page.Records[n], true); err != nil {
+				return err
+			}
 			room, loaded = room-len(name), loaded+page.Records[n].Bytes()
 		}
 		if r.From == "" && page.More {
@@ -238,7 +246,7 @@ func (buf *WriteBuffer) cutKey() {
 	buf.saveForUndo(&buf.own)
 	buf.journal[len(buf.journal)-1].uncut = func() { buf.kinds, buf.isCut = kinds, wasCut }
 	for _, kind := range itemKinds {
-		buf.kinds[kind] = collection{kind: kind, complete: true, known: map[string]*item{}}
+		buf.kinds[kind] = collection{kind: kind, complete: true}
 	}
 	buf.own.current, buf.own.op = buf.author.Cut(buf.own.current), kv.Op{}
 	buf.isCut, buf.expiryOp, buf.prefix = true, kv.Op{}, changedPrefix{}

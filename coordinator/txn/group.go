@@ -24,6 +24,9 @@ type Group struct {
 	uncounted, unsaved []*groupBuffer
 }
 
+// keyBytes is the memory of a key's buffer and transaction, apart from its name and its values.
+const keyBytes = 3700
+
 // groupBuffer is the buffer of one key, with its share of the group's totals.
 type groupBuffer struct {
 	WriteBuffer
@@ -56,6 +59,9 @@ func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 	if group, ok := key.Group(); !ok || group != g.txn.Key {
 		return nil, errOtherGroup(key)
 	}
+	if err := g.txn.ReserveMemory(keyBytes + len(key.Name)); err != nil {
+		return nil, err
+	}
 	t, err := g.txn.At(key)
 	if err != nil {
 		return nil, err
@@ -66,14 +72,14 @@ func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 	return &buf.WriteBuffer, nil
 }
 
-// Commit stores the buffered writes of all keys atomically.
+// Commit stores the buffered writes of all keys atomically. The group cannot be used afterward.
 func (g *Group) Commit(ctx context.Context) error {
 	// Shortcut: a transaction that used only its own key, and no other key of the group, is committed like a
 	// single-key transaction. This is the usual case in a bucket with [kv.GroupSlot].
 	if len(g.order) == 1 && g.order[0].key == g.txn.Key {
 		return g.order[0].Commit(ctx)
 	}
-	var changes []coordinator.Change
+	changes := make([]coordinator.Change, 0, len(g.order))
 	for _, buf := range g.order {
 		if !buf.opened {
 			continue
@@ -85,6 +91,7 @@ func (g *Group) Commit(ctx context.Context) error {
 	if len(changes) == 0 {
 		return nil
 	}
+	*g = Group{txn: g.txn} // the commit needs the memory
 	return g.txn.MutateAll(ctx, changes)
 }
 

@@ -55,6 +55,9 @@ func (buf *WriteBuffer) readValue(ctx context.Context, mayOmit bool) (e coordina
 	case mayOmit:
 		return e, uint32(latest.Value.Length), nil
 	case buf.storedValue == nil:
+		if err := buf.source.ReserveMemory(int(latest.Value.Length)); err != nil {
+			return e, 0, err
+		}
 		value, err := buf.loadValue(ctx)
 		if err != nil {
 			return e, 0, err
@@ -156,7 +159,9 @@ func (buf *WriteBuffer) loadRangePage(ctx context.Context, c *collection, r coor
 			return nil, "", err
 		}
 		for n, name := range page.Names {
-			buf.addStored(kv.Item{Kind: r.Kind, Name: name}, page.Records[n], true)
+			if err := buf.addStored(kv.Item{Kind: r.Kind, Name: name}, page.Records[n], true); err != nil {
+				return nil, "", err
+			}
 		}
 		if rest = nextStart(page); rest != "" {
 			r.To = rest

@@ -35,7 +35,7 @@ func (buf *WriteBuffer) Mutate(ctx context.Context, m coordinator.Mutation) (don
 	}
 	// Rollback needs only the oldest undo entry of each item. Later entries would keep every intermediate
 	// value in memory.
-	buf.journal = buf.journal[:before+len(slices.DeleteFunc(buf.journal[before:], func(f *undoEntry) bool { return f.before.journaled }))]
+	buf.journal = buf.journal[:before+len(slices.DeleteFunc(buf.journal[before:], undoEntry.isRedundant))]
 	if slices.ContainsFunc(m.Ops, func(op kv.Op) bool { return op.Verb == kv.VerbRemove || op.Verb == kv.VerbSettle }) {
 		err = buf.clearExpiryIfEmpty(ctx)
 	}
@@ -120,15 +120,25 @@ func (buf *WriteBuffer) keepKeyExpiry(ctx context.Context, old kv.Op) error {
 
 // saveForUndo appends the current state of an item to the undo log.
 func (buf *WriteBuffer) saveForUndo(it *item) {
-	buf.journal = append(buf.journal, &undoEntry{item: it, before: *it})
-	it.journaled = true
+	entry := undoEntry{item: it}
+	if it.isTouched {
+		entry.before = new(*it)
+	}
+	buf.journal, it.journaled, it.isTouched = append(buf.journal, entry), true, true
 }
+
+// isRedundant reports whether the undo log has an older entry for the same item.
+func (f undoEntry) isRedundant() bool { return f.before != nil && f.before.journaled }
 
 // undoTo undoes the most recent changes until the undo log has the given number of entries.
 func (buf *WriteBuffer) undoTo(entries int) {
 	for _, f := range slices.Backward(buf.journal[entries:]) {
 		f.item.adjustCounts(-1)
-		*f.item = f.before
+		if f.before != nil {
+			*f.item = *f.before
+		} else {
+			*f.item = item{stored: f.item.stored, current: f.item.stored, collection: f.item.collection}
+		}
 		f.item.adjustCounts(1)
 		if f.uncut != nil {
 			f.uncut()
@@ -182,6 +192,9 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 		by.Stamp++
 	}
 	next, done, err := by.Apply(buf.key, op, it.current)
+	if err == nil && op.Verb == kv.VerbSet {
+		err = buf.source.ReserveMemory(len(op.Value) - len(it.op.Value))
+	}
 	if err != nil {
 		return done, err
 	}

@@ -81,7 +81,8 @@ func (c *call) runOnKey(cmd *command.Spec, name []byte) error {
 	} else if cmd.Flags&command.Writes == 0 {
 		mode = readsOnly
 	}
-	if cmd.Flags&command.RunsAtHome == 0 && !c.readsWatched() {
+	isLargeWrite := mode == oneWrite && len(c.Args) > command.ArgsPerPart // its handler writes several times
+	if cmd.Flags&command.RunsAtHome == 0 && !isLargeWrite && !c.readsWatched() {
 		if err := c.runHere(cmd, mode); !errors.Is(err, command.ErrNeedsHome) {
 			return err
 		}
@@ -143,6 +144,8 @@ const (
 	maxAtomicRead = 10_000
 	// maxLockedKeys limits the keys that a command reads or lists while it blocks their group.
 	maxLockedKeys = 100_000
+	// readKeyBytes is the memory with which a read on the client's node remembers the version and the result of a key.
+	readKeyBytes = 160
 )
 
 const (
@@ -169,6 +172,9 @@ func (c *call) readGroup(cmd *command.Spec, homeKey kv.Key, keys int) error {
 	mayLock := keys <= maxLockedKeys && command.TotalLength(c.Args) <= coordinator.MaxStepBytes
 	if mayLock && keys <= maxAtomicRead {
 		return c.readBusyKey(cmd, homeKey)
+	}
+	if err := c.Reserve(keys * readKeyBytes); err != nil {
+		return err
 	}
 	if err := c.readTwice(cmd); !errors.Is(err, command.ErrNeedsHome) {
 		return err
@@ -314,6 +320,6 @@ func (c *call) flushAtHome(bucket string) (isFull bool, err error) {
 }
 
 func newFlushTooLargeError(bucket string) error {
-	return proto.Errorf("the database is too large to be emptied atomically (over 100,000 keys or 16 MiB of names): "+
-		"delete its keys with SCAN and UNLINK, or run starling bucket delete %s --with-keys", bucket)
+	return proto.Errorf("the database is too large to be emptied atomically (over 100,000 keys or 16 MiB of names, "+
+		"or more than memory-limit allows): delete its keys with SCAN and UNLINK, or run starling bucket delete %s --with-keys", bucket)
 }

@@ -381,7 +381,7 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 	c.storeSender.Store(c.client)
 	tombstones, expired := c.opts.Repairs.Reap.Retention()
 	c.coordinator = coordinator.New(coordinator.Config{
-		KeepsTombstones: tombstones, KeepsExpired: expired,
+		KeepsTombstones: tombstones, KeepsExpired: expired, HeapBytes: c.opts.Storage.HeapBytes,
 		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock,
 		CheckClock: c.checkClock, RoundTrip: c.client.RoundTrip, HomePreference: c.findHomePreference, Matcher: c.client,
 		OnResume: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,

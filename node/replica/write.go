@@ -61,8 +61,7 @@ type assignCall struct {
 	sync bool
 
 	// Only the store's commit goroutine uses the following fields.
-	held    []kv.Record
-	inline  [1]kv.Record // initial storage for a.held; avoids an allocation for single-record writes
+	inline  [1]kv.Record // initial storage for the records that run reads; avoids an allocation for single-record writes
 	decided bool
 	tx      *storage.Tx
 
@@ -98,18 +97,13 @@ func (a *assignCall) run(tx *storage.Tx) error {
 	if !settled {
 		return errNumberPending
 	}
-	a.held = slices.Grow(a.inline[:0], len(a.req.Slots))
-	tx.Reserve(len(a.req.Slots))
-	for _, slot := range a.req.Slots {
-		record, err := tx.Get(slot)
-		if err != nil {
-			return err
-		}
-		a.held = append(a.held, record)
+	held, err := tx.AppendRecords(a.inline[:0], a.req.Slots)
+	if err != nil {
+		return err
 	}
 	a.tx = tx
 	changes, err := a.req.Decide(message.SlotState{
-		Records: a.held, Session: a.currentSession(tx.Session()), Reap: number, InSync: a.isInSync(v, own) && !a.otherKeyIsSuspect(),
+		Records: held, Session: a.currentSession(tx.Session()), Reap: number, InSync: a.isInSync(v, own) && !a.otherKeyIsSuspect(),
 		Tx: a,
 	})
 	a.decided = err == nil && len(changes) > 0

@@ -44,6 +44,8 @@ type Config struct {
 	SmallN   SmallNTracker   // may be nil
 	Space    Space           // if nil, only the store refuses writes for lack of space
 	Defaults Defaults
+	// HeapBytes is the heap limit of the process, of which procedures may use a share. Zero means no limit.
+	HeapBytes int
 	// KeepsTombstones and KeepsExpired are how long garbage collection spares tombstones and expired data by default.
 	KeepsTombstones, KeepsExpired time.Duration
 	// Bucket returns the properties of a bucket, and must not block. Its error, a [kv.Error], refuses the request. If

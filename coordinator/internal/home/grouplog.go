@@ -314,7 +314,9 @@ func (l *groupLog) applyPending() {
 		return
 	}
 	n = len(r.applies)
-	l.pending, l.applyNext = l.pending[n:], n < len(l.pending)
+	if l.pending, l.applyNext = l.pending[n:], n < len(l.pending); !l.applyNext {
+		l.pending = nil // an empty slice would keep the writes in memory
+	}
 	if len(l.pending) == 0 && l.last.size <= largeStepBytes {
 		l.finishRound(rep, len(l.committed))
 		return

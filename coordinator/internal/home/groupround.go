@@ -37,7 +37,7 @@ type logRound struct {
 	records  []kv.Record       // each key's record after the writes and changes that were processed so far
 	blobs    []kv.Blob         // new large values of the one key that shares its record with the replicated log
 	added    []kv.PendingWrite // writes to add to the replicated log; only the newest is kept for each record
-	addedAt  map[kv.Key]int    // maps each key to the index of its write in the field added
+	addedAt  []int32           // for each of keys, the position of its write in added, counted from 1; 0 if it has none
 	size     int               // total size of the accepted changes, in bytes
 	accepted []*logStep
 	deferred []*logStep // changes that did not fit, and wait for the next replication round
@@ -115,8 +115,10 @@ func (r *logRound) Decide(rep *write.HomeWrite, at message.SlotState) ([]message
 	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && hr.sq.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
 		return nil, errDeposed
 	}
-	r.records = slices.Clone(at.Records)
-	r.records[0] = r.records[0].WithoutAttachments()
+	defer func() { r.keys, r.index, r.records, r.addedAt = nil, nil, nil, nil }() // a large step needs the memory
+	stored := at.Records[0]
+	r.records = at.Records
+	r.records[0] = stored.WithoutAttachments()
 	made := make([]message.RecordChange, 1, 1+len(r.applies))
 	for i := range r.applies {
 		w := &r.applies[i]
@@ -126,12 +128,11 @@ func (r *logRound) Decide(rep *write.HomeWrite, at message.SlotState) ([]message
 	}
 	r.shortenApplies(at.Tx, made[1:])
 	made = made[:1+len(r.applies)]
-	r.added, r.accepted = make([]kv.PendingWrite, 0, len(r.steps)), make([]*logStep, 0, len(r.steps))
+	r.accepted = make([]*logStep, 0, len(r.steps))
 	for _, st := range r.steps {
 		r.decideStep(st, at)
 		r.decided++
 	}
-	stored := at.Records[0]
 	trims := len(r.steps)+len(r.applies) == 0 && len(stored.Pending()) > 0 && stored.HomeNumber() == hr.epoch
 	if len(r.accepted) == 0 && !trims {
 		return made[1:], nil
@@ -139,13 +140,13 @@ func (r *logRound) Decide(rep *write.HomeWrite, at message.SlotState) ([]message
 	// The writes in r.applies must stay in the replicated log until a quorum has applied them to the data. If
 	// the log omitted them now, a repair could spread that log to replicas that have not applied them, and
 	// they would be lost.
-	listed := append(make([]kv.PendingWrite, 0, len(r.applies)+len(r.added)), r.applies...)
-	listed = slices.DeleteFunc(listed, func(w kv.PendingWrite) bool {
-		_, replaced := r.addedAt[w.Key]
-		return replaced
-	})
+	listed := r.added
+	if len(r.applies) > 0 {
+		listed = append(make([]kv.PendingWrite, 0, len(r.applies)+len(r.added)), r.applies...)
+		listed = append(slices.DeleteFunc(listed, func(w kv.PendingWrite) bool { return r.hasAdded(w.Key) }), r.added...)
+	}
 	author := kv.Author{N: uint8(rep.Request.MaxN), Session: at.Session, Mint: hr.sq.pool.NewActor, Stamp: hr.sq.pool.Clock.Stamp()}
-	log, attached := rep.Step.StampVersion(r.records[0], r.records[0]).WithPending(r.log.key, append(listed, r.added...), author)
+	log, attached := rep.Step.StampVersion(r.records[0], r.records[0]).WithPending(r.log.key, listed, author)
 	made[0] = message.RecordChange{
 		Slot: rep.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...),
 	}
@@ -172,9 +173,11 @@ func (r *logRound) shortenApplies(tx message.StoreTx, changes []message.RecordCh
 // Only the records of lists and streams are skipped, since each of their changes rewrites kilobytes of
 // metadata. Other records are always stored, so that clients who watch them see every version.
 func (r *logRound) maySkip(m message.RecordChange) bool {
-	_, superseded := r.addedAt[m.Slot.Key]
-	return r.skipsSuperseded && superseded && kv.IsChunked(m.Slot.Key.Kind)
+	return r.skipsSuperseded && kv.IsChunked(m.Slot.Key.Kind) && r.hasAdded(m.Slot.Key)
 }
+
+// hasAdded reports whether the round adds a write of the key, which must be one of r.keys, to the replicated log.
+func (r *logRound) hasAdded(key kv.Key) bool { return r.addedAt != nil && r.addedAt[r.index[key]] != 0 }
 
 // applyWrite returns the data record that results from applying a committed write to the stored record.
 func applyWrite(w *kv.PendingWrite, slot kv.Slot, stored kv.Record) message.RecordChange {
@@ -207,7 +210,9 @@ func (r *logRound) decideStep(s *logStep, at message.SlotState) {
 	case !s.isTakeover && !fitsLog(writes):
 		s.finish(errStepTooLarge)
 	default:
-		r.added = slices.Grow(r.added, len(writes))
+		if r.added == nil { // the writes of a large step take too much memory to be copied
+			r.added, r.addedAt = writes[:0], make([]int32, len(r.keys))
+		}
 		for i := range writes {
 			r.addWrite(&writes[i])
 		}
@@ -223,16 +228,25 @@ func (r *logRound) runStep(s *logStep, at message.SlotState) ([]kv.PendingWrite,
 			return nil, err
 		}
 	}
-	at.Records = make([]kv.Record, len(s.keys))
-	for i, key := range s.keys {
-		at.Records[i] = r.records[r.index[key]]
-	}
+	at.Records = r.selectRecords(s.keys)
 	made, err := s.decide(at)
 	writes := make([]kv.PendingWrite, len(made))
 	for i, m := range made {
 		writes[i] = kv.PendingWrite{Key: m.Slot.Key, Record: m.Record, Encoded: m.Encoded, Blobs: m.Blobs}
 	}
 	return writes, err
+}
+
+// selectRecords returns the current records of the keys. The caller must not change the result.
+func (r *logRound) selectRecords(keys []kv.Key) []kv.Record {
+	if first := len(r.keys) - len(keys); first >= 0 && slices.Equal(r.keys[first:], keys) { // as for a large step, which is alone
+		return r.records[first:]
+	}
+	records := make([]kv.Record, len(keys))
+	for i, key := range keys {
+		records[i] = r.records[r.index[key]]
+	}
+	return records
 }
 
 var errStepTooLarge = &kv.Error{
@@ -256,22 +270,21 @@ func fitsLog(writes []kv.PendingWrite) bool {
 // w may replace an earlier one. If w still refers to large values that the earlier write carried, w takes
 // them over, because they might otherwise never reach a quorum.
 func (r *logRound) addWrite(w *kv.PendingWrite) {
-	if r.records[r.index[w.Key]] = w.Record; w.Key == r.log.key {
+	at := r.index[w.Key]
+	if r.records[at] = w.Record; w.Key == r.log.key {
 		r.blobs = append(r.blobs, w.Blobs...)
 		return
 	}
-	if i, replaces := r.addedAt[w.Key]; replaces {
+	if i := r.addedAt[at] - 1; i >= 0 {
 		w.Blobs = append(liveBlobs(w.Record, r.added[i].Blobs), w.Blobs...)
 		r.added[i] = *w
 		return
 	}
-	if i := r.index[w.Key] - 1; i < len(r.applies) { // r.keys holds the replicated log's key and then the keys of r.applies, in order
+	if i := at - 1; i < len(r.applies) { // r.keys holds the replicated log's key and then the keys of r.applies, in order
 		w.Blobs = append(liveBlobs(w.Record, r.applies[i].Blobs), w.Blobs...)
 	}
-	if r.addedAt == nil {
-		r.addedAt = make(map[kv.Key]int, len(r.steps))
-	}
-	r.addedAt[w.Key], r.added = len(r.added), append(r.added, *w)
+	r.added = append(r.added, *w)
+	r.addedAt[at] = int32(len(r.added))
 }
 
 // liveBlobs returns the blobs that a record refers to.

@@ -173,6 +173,8 @@ type queuedProcedure struct {
 	err     error
 	finish  func(context.Context) // completes the request's side effect (see [procedure.Effect]); nil if it has none
 
+	memory memoryClaim // of the batch that this request runs
+
 	origin     kv.NodeID // see [message.RunRequest.Origin]
 	depositErr error     // why the origin did not accept a long reply; if set, the request is refused
 }
@@ -305,7 +307,7 @@ func (sq *Sequencer) runBatch(ctx context.Context, pl quorum.Plan, first *queued
 		}
 		return hr.runProcedures(ctx, all, b)
 	}
-	err := sq.runAsHome(ctx, pl, first.Key, true, run)
+	err := sq.runWithMemory(ctx, pl, first, run)
 	var unfinished []*queuedProcedure
 	// A refusal, such as "too large", is the fault of one request. The senders of the others would take it for their own.
 	if len(all) > 1 && blamesRequest(err) {
@@ -313,7 +315,7 @@ func (sq *Sequencer) runBatch(ctx context.Context, pl quorum.Plan, first *queued
 			q.done, q.isAlone = false, true
 		}
 		all, unfinished = all[:1:1], all[1:]
-		err = sq.runAsHome(ctx, pl, first.Key, true, run)
+		err = sq.runWithMemory(ctx, pl, first, run)
 	}
 	for _, q := range all {
 		switch {
@@ -353,7 +355,9 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 			return err
 		}
 	}
-	t := hr.newTxn(all[0].Options, &b, fresh)
+	memory := &all[0].memory
+	memory.used, memory.wanted = 0, 0
+	t := hr.newTxn(all[0].Options, &b, fresh, memory)
 	if t.txn.LocalOnly = true; len(fresh[0].Body) > applyBytes {
 		hr.markLarge()
 	}
@@ -361,6 +365,8 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 	t.txn.Options.At = hr.sq.pool.Clock.Stamp()
 	replies, err := hr.sq.runner.Run(ctx, &t.txn, procedureBodies(fresh))
 	switch {
+	case errors.Is(err, message.ErrChanged) && memory.wanted > 0:
+		return errNeedsMemory
 	case errors.Is(err, message.ErrChanged):
 		return errDeposed // this error makes runAsHome run the batch again, at a later time
 	case err != nil && !t.writes:

@@ -29,6 +29,7 @@ type Sequencer struct {
 	runner procedure.Runner // runs scripts and commands; nil if this node runs none
 	homes  homeState
 	ids    idSource
+	memory memoryBudget
 }
 
 // Reader is the part of [read.Reader] that a home uses. DESIGN.md lists the assumptions that these methods make.
@@ -54,7 +55,9 @@ type Writer interface {
 
 // NewSequencer returns a sequencer that reaches replicas through pool. If runner is nil, it refuses scripts.
 func NewSequencer(pool *fanout.Pool, reader Reader, writer Writer, runner procedure.Runner) *Sequencer {
-	return &Sequencer{pool: pool, reader: reader, writer: writer, runner: runner, ids: idSource{process: pool.Random()}}
+	return &Sequencer{
+		pool: pool, reader: reader, writer: writer, runner: runner, ids: idSource{process: pool.Random()}, memory: newMemoryBudget(pool.HeapBytes),
+	}
 }
 
 var errRivals = message.WithCause(message.ErrRivalHomes, &kv.Error{

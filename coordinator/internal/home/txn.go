@@ -24,14 +24,15 @@ type homeTxn struct {
 
 	bucket     bucket.Entry
 	procedures []*queuedProcedure
+	memory     *memoryClaim
 	unverified []unverifiedKey // keys that were read from a possibly stale local copy: see [homeTxn.verifyKeys]
 	writes     bool            // the transaction has begun to write
 }
 
-func (hr *homeRequest) newTxn(o message.Options, b *bucket.Entry, procedures []*queuedProcedure) *homeTxn {
+func (hr *homeRequest) newTxn(o message.Options, b *bucket.Entry, procedures []*queuedProcedure, memory *memoryClaim) *homeTxn {
 	hr.expiry.isProcedure = true
 	hr.journal = 0
-	t := &homeTxn{sq: hr.sq, home: hr, bucket: *b, procedures: procedures}
+	t := &homeTxn{sq: hr.sq, home: hr, bucket: *b, procedures: procedures, memory: memory}
 	t.txn = procedure.NewTxn(hr.key, o, t, hr.sq.reader, hr.sq.pool)
 	return t
 }
@@ -58,7 +59,7 @@ func (t *homeTxn) ReadState(ctx context.Context, policy bucket.Policy) (o proced
 	if err != nil {
 		return o, nil, err
 	}
-	o = procedure.KeyState{Own: *got.Own.Record}
+	o = procedure.KeyState{Own: *got.Own.Record, MaxChanges: t.sq.memory.countAffordableChanges()}
 	o.Now, o.MayCut = t.txn.Options.At, got.Latest < t.txn.Options.At
 	// An earlier home's clock may have been ahead. A step must be later than the data that it replaces, unless
 	// that data is so far in the future that the clock refuses to follow.
@@ -101,13 +102,16 @@ func (t *homeTxn) At(key kv.Key) (*procedure.Txn, error) {
 	}
 	hr.noteExpiry(own)
 	if hr.CheckCaughtUp(own) != nil {
+		if err := t.ReserveMemory(unverifiedKeyBytes); err != nil {
+			return nil, err
+		}
 		held, err := hr.readOwnSums(hr.sq.pool.Lifetime)
 		if err != nil {
 			return nil, err
 		}
 		t.unverified = append(t.unverified, unverifiedKey{&hr, held})
 	}
-	return &hr.newTxn(t.txn.Options, &t.bucket, t.procedures).txn, nil
+	return &hr.newTxn(t.txn.Options, &t.bucket, t.procedures, t.memory).txn, nil
 }
 
 // verifyKeys checks the keys in t.unverified against a quorum, concurrently. If the script has read a stale
@@ -196,6 +200,9 @@ func (t *homeTxn) readPresence(ctx context.Context, key kv.Key) (message.Presenc
 // Mutate implements [procedure.Backend].
 func (t *homeTxn) Mutate(ctx context.Context, ops []message.Op, readSet message.ReadSet) error {
 	t.writes = true
+	if err := t.reserveCommit(write.Change{Key: t.txn.Key, Ops: ops}); err != nil {
+		return err
+	}
 	if err := t.validateOps(t.txn.Key, ops); err != nil {
 		return err
 	}
@@ -208,12 +215,19 @@ func (t *homeTxn) Mutate(ctx context.Context, ops []message.Op, readSet message.
 // MutateAll implements [procedure.Backend].
 func (t *homeTxn) MutateAll(ctx context.Context, changes []write.Change) error {
 	t.writes = true
+	if err := t.reserveCommit(changes...); err != nil {
+		return err
+	}
 	var all []message.Op
 	for _, ch := range changes {
 		if err := t.validateOps(ch.Key, ch.Ops); err != nil {
 			return err
 		}
-		all = append(all, ch.Ops...)
+		if all == nil {
+			all = slices.Clip(ch.Ops) // usually the only change, which need not be copied
+		} else {
+			all = append(all, ch.Ops...)
+		}
 	}
 	if err := t.verifyKeys(ctx); err != nil {
 		return err

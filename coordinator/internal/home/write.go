@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
@@ -97,7 +98,11 @@ func (hr *homeRequest) CommitInLog(rep *write.HomeWrite, pl quorum.Plan) error {
 		rep.Assignment = write.Assignment{}
 		err := rep.AssignStep(at)
 		st.needsSpace = rep.Request.NeedsSpace()
-		return rep.Changes, err
+		changes := rep.Changes
+		if len(changes) > message.MaxOps { // the reply needs only the first, and the log keeps its own list
+			rep.Changes = slices.Clone(changes[:1])
+		}
+		return changes, err
 	}
 	if err := hr.commitStep(rep.Context, st); err != nil {
 		// An error other than a kv.Error means that the change never entered the replicated log. Mark it as

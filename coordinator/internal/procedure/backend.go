@@ -26,6 +26,7 @@ type Runner interface {
 type Backend interface {
 	backendReads
 	backendWrites
+	backendMemory
 
 	At(key kv.Key) (*Txn, error)
 	IsRetry(i int) bool
@@ -42,6 +43,11 @@ type backendReads interface {
 	NoteLongScan()
 	List(ctx context.Context, l list.List) (list.Result, error)
 	ReadJournal(id uint32) (names []string, ok bool)
+}
+
+type backendMemory interface {
+	ReserveMemory(n int) error
+	UsesMuchMemory() bool
 }
 
 type backendWrites interface {

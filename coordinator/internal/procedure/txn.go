@@ -62,6 +62,8 @@ type KeyState struct {
 	MayCut bool
 	// Siblings is the number of the key's visible values if its bucket keeps concurrent ones, and otherwise 0.
 	Siblings int
+	// MaxChanges is about how many small records the node has memory to change in one commit, or 0 if it has no limit.
+	MaxChanges int
 	// LoadValue is set if Own lacks the bytes of a large value, and reads them. Commands such as EXPIRE never need them.
 	LoadValue func(context.Context) ([]byte, error)
 }
@@ -73,6 +75,13 @@ func (t *Txn) IsRetry(i int) bool { return t.backend.IsRetry(i) }
 
 // MarkLarge gives each further call on the transaction its own timeout, and keeps other nodes from replacing the busy home.
 func (t *Txn) MarkLarge() { t.backend.NoteLongScan() }
+
+// ReserveMemory accounts for n more bytes that the procedures hold until they commit. n may be negative. If the node has too little
+// memory, the error has [kv.CodeTooLarge]. If other procedures hold it, the error is [message.ErrChanged].
+func (t *Txn) ReserveMemory(n int) error { return t.backend.ReserveMemory(n) }
+
+// UsesMuchMemory reports whether a further procedure of the batch could be refused because of the memory that the earlier ones hold.
+func (t *Txn) UsesMuchMemory() bool { return t.backend.UsesMuchMemory() }
 
 // CheckQuota returns an error if the key's bucket has reached the given multiple of its quota.
 func (t *Txn) CheckQuota(multiple uint64) error {

@@ -145,7 +145,7 @@ func (in *Request) RecordKeys() []kv.Key {
 	if in.GroupChanges != nil {
 		return in.groupKeys()
 	}
-	keys := append(make([]kv.Key, 0, 1+2*len(in.Ops)), in.Key)
+	keys := append(make([]kv.Key, 0, 2+len(in.Ops)), in.Key)
 	for i := range in.Ops {
 		if in.Ops[i].Item.Kind != 0 {
 			keys = append(keys, in.Ops[i].Item.Of(in.Key))

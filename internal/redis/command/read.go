@@ -95,13 +95,26 @@ func (c *Call) ReadContents(key kv.Key) ([]coordinator.Op, error) {
 	return ops, err
 }
 
-// contentsReader is a [collections.Reader] that uses the context and options of a session.
-type contentsReader struct{ session Reader }
+// opBytes is the memory of a [coordinator.Op], apart from its name and value.
+const opBytes = 160
+
+// contentsReader is a [collections.Reader] that uses the context, options and memory of a session.
+type contentsReader struct{ session Session }
 
 func (r contentsReader) KindsOf(_ context.Context, _ coordinator.Options, key kv.Key) ([]kv.ItemKind, error) {
 	return r.session.KindsOf(key)
 }
 
 func (r contentsReader) Query(_ context.Context, q coordinator.Query) (coordinator.QueryResult, error) {
-	return r.session.Query(q)
+	got, err := r.session.Query(q)
+	if err != nil {
+		return got, err
+	}
+	size := len(got.Own.Data)
+	for _, page := range got.Pages {
+		for i := range page.Items {
+			size += opBytes + len(page.Items[i].Name) + len(page.Items[i].NameTail) + len(page.Items[i].Data)
+		}
+	}
+	return got, r.session.Reserve(size)
 }

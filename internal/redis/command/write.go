@@ -9,6 +9,10 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
+// ArgsPerPart is how many arguments a handler processes at a time, if it takes any number of items. That bounds its memory. The
+// number is even, so that pairs stay together.
+const ArgsPerPart = 4 * coordinator.MaxOps
+
 // Apply applies operations to a key. They must all be for the same data type, such as a hash. Apply fails if
 // the key exists but has no data of that type.
 func (c *Call) Apply(key kv.Key, ops ...coordinator.Op) ([]coordinator.OpDone, error) {

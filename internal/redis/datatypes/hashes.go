@@ -1,6 +1,8 @@
 package datatypes
 
 import (
+	"slices"
+
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/proto"
@@ -112,15 +114,7 @@ func handleHStrLen(c *command.Call) error {
 }
 
 func handleHMGet(c *command.Call) error {
-	fields, err := readItems(c, c.Key(1), kv.ItemHash, c.Args[2:]...)
-	if err != nil {
-		return err
-	}
-	c.WriteArray(len(fields))
-	for _, f := range fields {
-		writeEntry(c, f)
-	}
-	return nil
+	return writeNamedItems(c, kv.ItemHash, func(field coordinator.Entry) { writeEntry(c, field) })
 }
 
 func handleHGetAll(c *command.Call) error {
@@ -206,12 +200,13 @@ func setFields(c *command.Call) (int64, error) {
 	if len(c.Args)%2 != 0 {
 		return 0, proto.WrongArity(command.Lower(c.Args[0]))
 	}
-	set := newOpSet(len(c.Args)/2 - 1)
-	for i := 2; i < len(c.Args); i += 2 {
-		set.putOp(fieldOpAt(c, i, coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(i + 1)}))
-	}
-	done, err := c.Apply(c.Key(1), set.ops...)
-	return int64(len(done) - countExisting(done)), err
+	return sumParts(c.Args[2:], func(part [][]byte) (int, error) {
+		set := newOpSet(len(part) / 2)
+		for pair := range slices.Chunk(part, 2) {
+			set.putOp(itemOp(coordinator.Op{Verb: coordinator.VerbSet, Value: append([]byte{}, pair[1]...)}, kv.ItemHash, string(pair[0])))
+		}
+		return set.countCreated(c)
+	})
 }
 
 func handleHSet(c *command.Call) error {

@@ -258,18 +258,43 @@ func removeItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...string)
 	return countExisting(done), err
 }
 
+// sumParts calls count for each part of the arguments, and adds up the results. See [command.ArgsPerPart].
+func sumParts(args [][]byte, count func(part [][]byte) (int, error)) (sum int64, err error) {
+	for part := range slices.Chunk(args, command.ArgsPerPart) {
+		n, err := count(part)
+		if sum += int64(n); err != nil {
+			return sum, err
+		}
+	}
+	return sum, nil
+}
+
 // removeNamedItems implements HDEL, SREM and ZREM. It replies with the number of items that existed.
 func removeNamedItems(c *command.Call, kind kv.ItemKind) error {
-	names := make([]string, 0, len(c.Args))
-	for _, name := range c.Args[2:] {
-		names = append(names, string(name))
+	removed, err := sumParts(c.Args[2:], func(part [][]byte) (int, error) {
+		names := make([]string, len(part))
+		for i, name := range part {
+			names[i] = string(name)
+		}
+		slices.Sort(names)
+		return removeItems(c, c.Key(1), kind, slices.Compact(names)...)
+	})
+	c.WriteInt(removed)
+	return err
+}
+
+// writeNamedItems implements HMGET, SMISMEMBER and ZMSCORE. The function show writes one item to the reply.
+func writeNamedItems(c *command.Call, kind kv.ItemKind, show func(coordinator.Entry)) error {
+	c.WriteArray(len(c.Args) - 2)
+	for part := range slices.Chunk(c.Args[2:], command.ArgsPerPart) {
+		found, err := readItems(c, c.Key(1), kind, part...)
+		if err != nil {
+			return err
+		}
+		for _, item := range found {
+			show(item)
+		}
 	}
-	slices.Sort(names)
-	removed, err := removeItems(c, c.Key(1), kind, slices.Compact(names)...)
-	if err != nil {
-		return err
-	}
-	c.WriteInt(int64(removed))
 	return nil
 }
 
@@ -363,6 +388,12 @@ type opSet struct {
 
 // newOpSet returns an empty opSet with capacity for n operations.
 func newOpSet(n int) opSet { return opSet{ops: make([]coordinator.Op, 0, n)} }
+
+// countCreated applies the operations to the command's key, and returns how many of their items are new.
+func (l *opSet) countCreated(c *command.Call) (int, error) {
+	done, err := c.Apply(c.Key(1), l.ops...)
+	return len(done) - countExisting(done), err
+}
 
 func (l *opSet) putOp(op coordinator.Op) {
 	if i, again := l.index[op.Item]; again {

@@ -72,12 +72,14 @@ var SetCommands = []command.Spec{
 }
 
 func handleSAdd(c *command.Call) error {
-	add := newOpSet(len(c.Args) - 2)
-	for i := 2; i < len(c.Args); i++ {
-		add.putOp(addMemberOp(c.Text(i)))
-	}
-	done, err := c.Apply(c.Key(1), add.ops...)
-	c.WriteInt(int64(len(done) - countExisting(done)))
+	created, err := sumParts(c.Args[2:], func(part [][]byte) (int, error) {
+		add := newOpSet(len(part))
+		for _, name := range part {
+			add.putOp(addMemberOp(string(name)))
+		}
+		return add.countCreated(c)
+	})
+	c.WriteInt(created)
 	return err
 }
 
@@ -91,15 +93,7 @@ func handleSIsMember(c *command.Call) error {
 }
 
 func handleSMIsMember(c *command.Call) error {
-	found, err := readItems(c, c.Key(1), kv.ItemSet, c.Args[2:]...)
-	if err != nil {
-		return err
-	}
-	c.WriteArray(len(found))
-	for _, m := range found {
-		c.WriteBool(m.Exists)
-	}
-	return nil
+	return writeNamedItems(c, kv.ItemSet, func(m coordinator.Entry) { c.WriteBool(m.Exists) })
 }
 
 func handleSMembers(c *command.Call) error {

@@ -192,27 +192,43 @@ func handleZAdd(c *command.Call) error {
 		}
 		members[i] = elements[2*i+1]
 	}
-	old := make([]coordinator.Entry, len(members))
-	if a.isConditional() {
-		if !c.InProcedure {
-			return command.ErrNeedsHome
-		}
-		if old, err = readItems(c, c.Key(1), kv.ItemZSet, members...); err != nil {
-			return err
-		}
+	if a.isConditional() && !c.InProcedure {
+		return command.ErrNeedsHome
 	}
 	if a.increment {
+		old, err := a.readOld(c, members)
+		if err != nil {
+			return err
+		}
 		return addScore(c, &a, old[0], string(members[0]), scores[0])
 	}
-	return setScores(c, &a, old, members, scores)
+	counted, err := sumParts(members, func(part [][]byte) (int, error) {
+		some := scores[:len(part)]
+		scores = scores[len(part):]
+		return setScores(c, &a, part, some)
+	})
+	c.WriteInt(counted)
+	return err
 }
 
-// setScores stores the scores and replies with the number of new members, plus the number of changed ones if
+// readOld returns the members' current state if the command depends on it, and otherwise empty entries.
+func (a *zaddOptions) readOld(c *command.Call, members [][]byte) ([]coordinator.Entry, error) {
+	if !a.isConditional() {
+		return make([]coordinator.Entry, len(members)), nil
+	}
+	return readItems(c, c.Key(1), kv.ItemZSet, members...)
+}
+
+// setScores stores the scores and returns the number of new members, plus the number of changed ones if
 // CH is given.
-func setScores(c *command.Call, a *zaddOptions, old []coordinator.Entry, members [][]byte, scores []float64) error {
+func setScores(c *command.Call, a *zaddOptions, members [][]byte, scores []float64) (int, error) {
+	old, err := a.readOld(c, members)
+	if err != nil {
+		return 0, err
+	}
 	set := newOpSet(len(members))
 	now := make(map[string]coordinator.Entry, len(members)) // latest state of each member, because the command may repeat a member
-	changed := int64(0)
+	changed := 0
 	for i, score := range scores {
 		name := string(members[i])
 		was, again := now[name]
@@ -229,13 +245,11 @@ func setScores(c *command.Call, a *zaddOptions, old []coordinator.Entry, members
 		now[name] = coordinator.Entry{Exists: true, Data: op.Value}
 		set.putOp(op)
 	}
-	done, err := c.Apply(c.Key(1), set.ops...)
-	created := int64(len(done) - countExisting(done))
+	created, err := set.countCreated(c)
 	if a.countChanged {
 		created += changed
 	}
-	c.WriteInt(created)
-	return err
+	return created, err
 }
 
 // setScoreOp returns the operation that sets a member's score.
@@ -314,15 +328,7 @@ func handleZScore(c *command.Call) error {
 }
 
 func handleZMScore(c *command.Call) error {
-	found, err := readItems(c, c.Key(1), kv.ItemZSet, c.Args[2:]...)
-	if err != nil {
-		return err
-	}
-	c.WriteArray(len(found))
-	for _, m := range found {
-		writeScore(c, m)
-	}
-	return nil
+	return writeNamedItems(c, kv.ItemZSet, func(m coordinator.Entry) { writeScore(c, m) })
 }
 
 func handleZScan(c *command.Call) error {

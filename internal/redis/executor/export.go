@@ -5,9 +5,11 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"math"
 	"strings"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/collections"
 	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/internal/exportfile"
 	"github.com/starling-kv/starling/internal/redis/command"
@@ -60,15 +62,18 @@ func (QueueTransfer) BuildQueue(ctx context.Context, key kv.Key, clock *kv.Clock
 			return nil, &kv.Error{Code: kv.CodePrecondition, Message: strings.TrimPrefix(err.Error(), "ERR ")}
 		}
 	}
-	return e.newCall(ctx, Procedure{}).ReadContents(key)
+	ops, _, err := collections.ReadContents(ctx, e.buffer, key, coordinator.Item{}, math.MaxInt)
+	return ops, err
 }
 
-// missingKey is a [txn.Source] without data. A write buffer calls only Open on such a source until it commits.
+// missingKey is a [txn.Source] without data. A write buffer calls only these two methods on such a source until it commits.
 type missingKey struct{ txn.Source }
 
 func (missingKey) Open(context.Context) (coordinator.KeyState, error) {
 	return coordinator.KeyState{}, nil
 }
+
+func (missingKey) ReserveMemory(int) error { return nil }
 
 func (c QueueTransfer) runJSON(ctx context.Context, key kv.Key, name string, in, out any) error {
 	body, err := exportfile.Encode(in)

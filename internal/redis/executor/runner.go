@@ -26,9 +26,8 @@ type Runner struct {
 	queues  *WaitQueues // clients that are blocked on keys whose writes this node orders
 	outbox  *outbox     // sends the pub/sub messages of scripts; if nil, the client's node sends them
 
-	pacer     readPacer
-	parked    parkedReplies
-	largeRead chan struct{} // holds a token while a read may exceed [command.MaxProcedureMemory]
+	pacer  readPacer
+	parked parkedReplies
 }
 
 var _ coordinator.Runner = (*Runner)(nil)
@@ -38,7 +37,7 @@ var _ coordinator.Runner = (*Runner)(nil)
 func New(commands *command.Table, scripts *lua.Cache, lines *WaitQueues, clock *kv.Clock, maxValue int, log *zap.Logger) *Runner {
 	return &Runner{
 		env:     &command.Env{Table: commands, MaxValue: maxValue, Clock: clock, Log: log},
-		scripts: scripts, queues: lines, largeRead: make(chan struct{}, 1),
+		scripts: scripts, queues: lines,
 	}
 }
 
@@ -64,7 +63,7 @@ func (r *Runner) Run(ctx context.Context, t *coordinator.Txn, bodies [][]byte) (
 		}
 		if fits, err := e.runNext(ctx, p, i == 0); err != nil {
 			return nil, err
-		} else if !fits || e.keptBytes > maxBatchReplyBytes || time.Since(e.started) > seriesTimeLimit {
+		} else if !fits || e.keptBytes > maxBatchReplyBytes || time.Since(e.started) > seriesTimeLimit || t.UsesMuchMemory() {
 			break
 		}
 	}
@@ -173,18 +172,18 @@ func newWriteBuffer(t *coordinator.Txn) writeBuffer {
 type execution struct {
 	*Runner
 
-	txn         *coordinator.Txn
-	now         kv.HLC // the time at which all procedures take effect
-	started     time.Time
-	bucket      string
-	buffer      writeBuffer
-	results     []result
-	messages    [][]byte // channels and payloads that the current script or transaction has published
-	replied     int      // bytes of the replies and messages so far in the current transaction
-	changed     bool     // a forwarded pipeline of commands is running, and has made writes that Rollback cannot revert
-	reserved    int      // memory reserved by the current command, and for earlier replies in its transaction
-	isLargeRead bool     // the current command holds the token of largeRead
-	memoryLimit int      // raises the memory limit of the current command: see [ReadAtHome]
+	txn          *coordinator.Txn
+	now          kv.HLC // the time at which all procedures take effect
+	started      time.Time
+	bucket       string
+	buffer       writeBuffer
+	results      []result
+	messages     [][]byte // channels and payloads that the current script or transaction has published
+	replied      int      // bytes of the replies and messages so far in the current transaction
+	changed      bool     // a forwarded pipeline of commands is running, and has made writes that Rollback cannot revert
+	reserved     int      // memory reserved by the current command, and for earlier replies in its transaction
+	peakReserved int      // the highest value of reserved in the batch
+	memoryLimit  int      // raises the memory limit of the current command: see [ReadAtHome]
 
 	needsSpace bool // a procedure of the batch may have added data
 	// isScriptExempt lets the current script add data without space. As in Redis, it may do so once it has begun with a removal,
@@ -233,6 +232,9 @@ func (e *execution) newCall(ctx context.Context, p Procedure) *command.Call {
 	return &s.call
 }
 
+// argumentBytes is the memory of a parsed and a forwarded argument, apart from its text.
+const argumentBytes = 48
+
 // runCommand runs one Redis command. If the command fails through its own fault, the reply holds the error. A
 // Go error is returned only for a failure of the cluster.
 func (e *execution) runCommand(ctx context.Context, p Procedure) (reply []byte, failed bool, err error) {
@@ -240,6 +242,9 @@ func (e *execution) runCommand(ctx context.Context, p Procedure) (reply []byte, 
 	cmd, err := c.Lookup()
 	if err == nil {
 		err = e.admitCommand(cmd)
+	}
+	if err == nil && len(p.Args) > command.ArgsPerPart {
+		err = c.Reserve(argumentBytes * len(p.Args))
 	}
 	if err == nil {
 		err = c.Guard(func() error { return cmd.Run(c) })

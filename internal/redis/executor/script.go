@@ -2,8 +2,10 @@ package executor
 
 import (
 	"errors"
+	"runtime/debug"
 	"slices"
 	"strconv"
+	"sync"
 
 	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/internal/redis/command"
@@ -67,7 +69,7 @@ func EvalWithoutKeys(c *command.Call, e EvalRequest) (key kv.Key, messages [][]b
 // runScript runs a script against the execution's write buffer and appends the script's reply to that of c.
 func (e *execution) runScript(c *command.Call, eval EvalRequest) error {
 	host := &scriptHost{call: c, exec: e, readOnly: eval.readOnly}
-	in := lua.Input{Commands: host, RESP3: c.RESP3, Limits: lua.DefaultLimits, Memory: scriptMemory}
+	in := lua.Input{Commands: host, RESP3: c.RESP3, Limits: lua.DefaultLimits, Memory: scriptMemory()}
 	for _, k := range eval.Keys {
 		in.Keys = append(in.Keys, string(k))
 	}
@@ -92,8 +94,11 @@ func (e *execution) runScript(c *command.Call, eval EvalRequest) error {
 	return err
 }
 
-// scriptMemory limits the total memory of all scripts that run in this process.
-var scriptMemory = lua.NewMemory(256 << 20)
+// scriptMemory limits the total memory of all scripts that run in this process, to half of its heap limit. One script always fits.
+var scriptMemory = sync.OnceValue(func() *lua.Memory {
+	const least, most = 64 << 20, 256 << 20
+	return lua.NewMemory(min(max(debug.SetMemoryLimit(-1)/2, least), most))
+})
 
 // scriptHost runs the Redis commands that a script calls.
 type scriptHost struct {

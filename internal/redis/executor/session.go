@@ -19,10 +19,21 @@ type procedureSession struct {
 func (s *procedureSession) Bucket() string { return s.exec.bucket }
 
 func (s *procedureSession) Reserve(n int) error {
-	if s.exec.reserved += n; s.exec.reserved > command.MaxProcedureMemory {
-		return s.exec.exceedMemory()
+	e := s.exec
+	switch e.reserved += n; {
+	case e.memoryLimit == 0 && e.reserved > command.MaxProcedureMemory:
+		return command.ErrProcedureMemory
+	case e.reserved > max(e.memoryLimit, command.MaxProcedureMemory):
+		return proto.ErrOutOfMemory
+	case e.reserved <= e.peakReserved || e.txn == nil:
+		return nil
 	}
-	return nil
+	// Handlers reserve the size of their results, but a growing slice briefly exists twice.
+	err := e.txn.ReserveMemory(2 * (e.reserved - e.peakReserved))
+	if err == nil {
+		e.peakReserved = e.reserved
+	}
+	return err
 }
 
 func (s *procedureSession) Parallel(n int, do func(one *command.Call, i int) error) (err error) {

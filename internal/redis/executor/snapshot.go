@@ -12,7 +12,6 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/base/wire"
-	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/proto"
 	"github.com/starling-kv/starling/kv"
 )
@@ -65,10 +64,7 @@ func (e *execution) runSnapshotRead(ctx context.Context, p Procedure) ([]byte, e
 	e.memoryLimit = int(wire.NewReader(p.Args[1]).Uvarint())
 	begun := time.Now()
 	reply, _, err := e.runCommand(ctx, Procedure{RESP3: p.RESP3, Args: p.Args[2:]})
-	if e.isLargeRead {
-		<-e.largeRead
-	}
-	if e.memoryLimit, e.isLargeRead = 0, false; err != nil {
+	if e.memoryLimit = 0; err != nil {
 		return nil, err
 	}
 	var id uint64
@@ -80,26 +76,6 @@ func (e *execution) runSnapshotRead(ctx context.Context, p Procedure) ([]byte, e
 	head := binary.BigEndian.AppendUint64(nil, uint64(e.pacer.bookPause(e.txn.Key.Log(), begun, time.Now())))
 	head = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(head, id), uint64(len(reply)))
 	return append(head, reply[:min(len(reply), replyPartBytes)]...), nil
-}
-
-// exceedMemory returns nil if the current command may use more than [command.MaxProcedureMemory]. A node allows that
-// to one read at a time.
-func (e *execution) exceedMemory() error {
-	switch {
-	case e.memoryLimit == 0:
-		return command.ErrProcedureMemory
-	case e.reserved > e.memoryLimit:
-		return proto.ErrOutOfMemory
-	case e.isLargeRead:
-		return nil
-	}
-	select {
-	case e.largeRead <- struct{}{}:
-		e.isLargeRead = true
-		return nil
-	default: // do not wait, because the command holds its key's lock
-		return errLargeReads
-	}
 }
 
 // readPacer leaves a key group to its writers for at least half of the time. The group's lock is fair, but a writer
