@@ -117,7 +117,7 @@ func TestOutageSparesListingOfATag(t *testing.T) {
 				_, err := at.process.PutBucket(ctx, name, bucket.Change{Policy: bucket.LWW, Home: true})
 				return err
 			})
-			for _, key := range []string{"u{acme}1", "u{acme}2", "u{acmes}", "u{acme", "u{}{acme}"} {
+			for _, key := range []string{"u{acme}1", "u{acme}2", "u{acmes}", "u{acme", "a{}{acme}"} {
 				d.overwriteKey(at, kv.Key{Bucket: name, Name: key}, "v")
 			}
 			expect := func(want int, l coordinator.List) { // -1 stands for an error
@@ -133,7 +133,7 @@ func TestOutageSparesListingOfATag(t *testing.T) {
 				}
 			}
 			expect(4, coordinator.List{Prefix: "u{acme"})
-			expect(1, coordinator.List{Prefix: "u{}"})
+			expect(1, coordinator.List{Prefix: "a{}"})
 			expect(4, coordinator.List{Start: "u{acme", End: "u{acme~"})
 			w.crashMachines(slices.Concat(others[1:], replicas[2:]))
 			expect(2, coordinator.List{Prefix: "u{acme}", Reverse: true, Detail: coordinator.DetailValues})

@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/datacmd"
 	"github.com/starling-kv/starling/internal/base/jsontext"
+	"github.com/starling-kv/starling/node"
 )
 
 func TestPatch(t *testing.T) {
@@ -37,11 +38,11 @@ func TestPatch(t *testing.T) {
 }
 
 // listInPages runs a listing with JSON output, and follows its cursors.
-func listInPages(t *testing.T, args string) (keys []jsontext.Text) {
+func listInPages(t *testing.T, run func(...string) result, args string) (keys []jsontext.Text) {
 	t.Helper()
 	for after := []string{}; len(keys) < 2000; {
 		var page datacmd.ListResult
-		r := starling(t, "", slices.Concat(strings.Fields("list -o json "+args), after)...)
+		r := run(slices.Concat(strings.Fields("list -o json "+args), after)...)
 		if err := json.Unmarshal([]byte(r.out), &page); err != nil || r.code != 0 {
 			t.Fatalf("%s: %v, %.300s %s", args, err, r.out, r.err)
 		}
@@ -58,6 +59,7 @@ func listInPages(t *testing.T, args string) (keys []jsontext.Text) {
 func TestListInPages(t *testing.T) {
 	cluster := clienttest.New(t)
 	t.Setenv("STARLING_ENDPOINT", cluster.URL)
+	run := func(args ...string) result { return starling(t, "", args...) }
 	puts, names := make([]client.BatchRequest, 1100), make([]jsontext.Text, 1100)
 	for i := range puts {
 		names[i] = jsontext.Text(fmt.Sprintf("k%04d", i))
@@ -69,7 +71,7 @@ func TestListInPages(t *testing.T) {
 		}
 	}
 	for _, args := range []string{"b", "b --values", "b --limit=1001", "b --values --limit=550"} {
-		if got := listInPages(t, args); !slices.Equal(got, names) {
+		if got := listInPages(t, run, args); !slices.Equal(got, names) {
 			t.Errorf("%s: got %d keys, want %d", args, len(got), len(names))
 		}
 	}
@@ -89,7 +91,31 @@ func TestListInPages(t *testing.T) {
 
 	// This node has no admin port.
 	expectOutcome(t, starling(t, "", "delete", "b", "--prefix=k0", "--yes"), 0, "deleted 1,000, failed 0")
-	if got := listInPages(t, "b"); !slices.Equal(got, names[1000:]) {
+	if got := listInPages(t, run, "b"); !slices.Equal(got, names[1000:]) {
 		t.Errorf("the delete has left %d keys", len(got))
 	}
+}
+
+func TestListByIndex(t *testing.T) {
+	c := startBackupNodes(t, 1, node.RepairOptions{})
+	c.runLines(
+		"bucket set app~tag --home",
+		`patch app~tag/{a}1 {"mail":"c","seen":-5} --create`, `patch app~tag/{a}2 {"mail":"","seen":10} --create`,
+		`patch app~tag/{a}3 {"mail":"a","seen":9} --create`, `patch app~tag/{b}1 {"mail":"a","seen":9} --create`,
+		"index create app~tag mail --json=/mail", "index create app~tag seen --json=/seen --type=number --per-group",
+	)
+	for args, want := range map[string]string{
+		"mail":                               "{a}2 {a}3 {b}1 {a}1",
+		"mail --equals=":                     "{a}2",
+		"mail --equals=a --values":           "{a}3 {b}1",
+		"seen --group=a --reverse":           "{a}2 {a}3 {a}1",
+		"seen --group=a --start=-5 --end=10": "{a}1 {a}3",
+	} {
+		for _, limit := range []string{"0", "1"} {
+			if got := listInPages(t, c.try, "app~tag --limit="+limit+" --index="+args); fmt.Sprint(got) != "["+want+"]" {
+				t.Errorf("--index=%s --limit=%s: got %v, want %s", args, limit, got, want)
+			}
+		}
+	}
+	expectOutcome(t, c.try("list", "app~tag", "--index=seen"), base.ExitUsage, "group")
 }

@@ -54,6 +54,18 @@ var linkedFeatures = []struct{ name, script string }{
 		east GET /kv/$B/k ~> second
 		east DELETE /kv/$B/k
 		west GET /kv/$B/k ~> status 404`},
+	{"delete by prefix", `
+		west join
+		both PUT /kv/$B/user-1 $C
+		east GET /kv/$B/user-1 ~> status 300
+		east DELETE /kv/$B?prefix=user- => "deleted":1
+		west GET /kv/$B ~> "keys":[]`},
+	{"delete by prefix with collections", `
+		west join --types
+		west POST /set/$B/user-1 {"add":["a"]}
+		east GET /set/$B/user-1 ~> ["a"]
+		east DELETE /kv/$B?prefix=user- => "deleted":1
+		west GET /kv/$B ~> "keys":[]`},
 	{"value TTLs", `
 		both bucket set $B --policy=lww
 		west join
