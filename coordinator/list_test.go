@@ -278,7 +278,7 @@ func TestListFetchesValuesInOneRound(t *testing.T) {
 		w.hasHomes = true
 		names := make([]string, 50)
 		for i := range names {
-			names[i] = fmt.Sprint(100 + i)
+			names[i] = fmt.Sprintf("%02d", i)
 		}
 		w.putKeys("b", names...)
 		first := kv.Key{Bucket: "b", Name: names[0]}

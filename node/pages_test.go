@@ -105,7 +105,7 @@ func (u endUser) readItems(target string, between func(last string)) (items []st
 		var members []struct {
 			Item string `json:"item"`
 		}
-		var names []string
+		names := make([]string, 0, 3)
 		err := json.Unmarshal([]byte(u.expect(200, "GET", target+cursor, "")), &page)
 		if err == nil && json.Unmarshal(page.Items, &members) != nil {
 			members, err = nil, json.Unmarshal(page.Items, &names)

@@ -34,7 +34,7 @@ type dropParams struct {
 
 var (
 	sharedDropParams = []parse.Param[dropParams]{
-		{Name: "prefix", Set: func(p *dropParams, v string) error { p.Prefix = v; return nil }},
+		{Name: paramPrefix, Set: func(p *dropParams, v string) error { p.Prefix = v; return nil }},
 		{Name: paramAfter, Set: func(p *dropParams, v string) error { p.After = v; return nil }},
 		{Name: schema.ParamQuorumOnly, Set: func(p *dropParams, v string) (err error) { p.quorumOnly, err = parse.Bool(v); return err }},
 	}
@@ -44,7 +44,7 @@ var (
 	}, sharedDropParams...)
 	deletePrefixParams = append([]parse.Param[dropParams]{
 		{Name: paramLimit, Set: func(p *dropParams, v string) (err error) { p.Limit, err = parseKeyLimit(v); return err }},
-		{Name: "timeout", Set: func(p *dropParams, v string) (err error) { p.Timeout, err = parse.Timeout(v); return err }},
+		{Name: paramTimeout, Set: func(p *dropParams, v string) (err error) { p.Timeout, err = parse.Timeout(v); return err }},
 		httpd.TraceParam[dropParams](),
 	}, sharedDropParams...)
 )

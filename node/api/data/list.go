@@ -25,7 +25,7 @@ type listPage struct {
 }
 
 var listParameters = append([]parse.Param[coordinator.List]{
-	{Name: "prefix", Set: func(l *coordinator.List, v string) error { l.Prefix = v; return nil }},
+	{Name: paramPrefix, Set: func(l *coordinator.List, v string) error { l.Prefix = v; return nil }},
 	{Name: paramAfter, Set: func(l *coordinator.List, v string) error { l.After = v; return nil }},
 	{Name: "start", Set: func(l *coordinator.List, v string) error { l.Start = v; return nil }},
 	{Name: "end", Set: func(l *coordinator.List, v string) error { l.End = v; return nil }},
@@ -52,7 +52,7 @@ var listParameters = append([]parse.Param[coordinator.List]{
 	}},
 	{Name: "n", Set: func(l *coordinator.List, v string) (err error) { l.N, err = parse.ReplicaCount(v); return err }},
 	{Name: "r", Set: func(l *coordinator.List, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
-	{Name: "timeout", Set: func(l *coordinator.List, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
+	{Name: paramTimeout, Set: func(l *coordinator.List, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
 	httpd.TraceParam[coordinator.List](),
 }, queryParameters...)
 

@@ -47,7 +47,7 @@ const (
 )
 
 var watchParameters = []parse.Param[watchRequest]{
-	{Name: "prefix", Set: func(w *watchRequest, v string) error { w.Prefix = v; return nil }},
+	{Name: paramPrefix, Set: func(w *watchRequest, v string) error { w.Prefix = v; return nil }},
 	{Name: "since", Set: func(w *watchRequest, v string) error { w.since = v; return nil }},
 	{Name: "synced", Set: func(w *watchRequest, v string) (err error) { w.Synced, err = parse.Bool(v); return err }},
 	{Name: paramFrom, Set: func(w *watchRequest, v string) error {

@@ -588,7 +588,8 @@ func (c *zsetListCmd) Run(ctx context.Context, env *base.Env) error {
 				if byName {
 					return set.ItemsPage(ctx, s, c.readOptions())
 				}
-				return set.ByScorePage(ctx, client.Scores{From: &c.From, To: &c.To, Highest: c.Highest, After: s.After, Limit: s.Limit}, c.readOptions())
+				scores := client.Scores{From: &c.From, To: &c.To, Highest: c.Highest, After: s.After, Limit: s.Limit}
+				return set.ByScorePage(ctx, scores, c.readOptions())
 			},
 			formatLine: func(s client.Scored) string {
 				return base.Printable(s.Item) + "=" + strconv.FormatFloat(s.Score, 'f', -1, 64)
