@@ -62,7 +62,7 @@ type partitionFilters struct {
 func (ts *trees) filtersOf(partition uint16) *partitionFilters {
 	filters := ts.filters[partition]
 	if filters == nil {
-		filters = &partitionFilters{Filters: keyfilter.NewFilters(ts.isKnownEmpty(partition), &ts.filterBudget)}
+		filters = &partitionFilters{Filters: keyfilter.NewFilters(ts.isKnownEmpty(partition), ts.filterBudget)}
 		if ts.filters == nil {
 			ts.filters = make(map[uint16]*partitionFilters)
 		}

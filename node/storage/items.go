@@ -109,6 +109,11 @@ type itemCount struct {
 	changed bool    // the count has changed and must be written to the engine
 }
 
+func (x *itemCount) writeOp() engine.Op {
+	key := keys.ItemsAddress(x.slot).Bytes()
+	return engine.Op{Key: key, Value: keys.Seal(key, kv.AppendItems(keys.NewEnvelope(kv.MaxItemsBytes), x.Items))}
+}
+
 // itemCountBytes is an upper bound of the bytes that an item count and its index entry add to a batch,
 // excluding their keys.
 const itemCountBytes = 2*(engine.OpOverhead+keys.EnvelopeBytes+16) + kv.MaxItemsBytes
@@ -182,14 +187,13 @@ func (r *round) writeItemCounts() {
 			continue
 		}
 		x.changed = false
-		key := keys.ItemsAddress(x.slot).Bytes()
 		if x.Records == 0 {
-			r.batch.Delete(key)
+			r.batch.Delete(keys.ItemsAddress(x.slot).Bytes())
 			r.batch.Delete(keys.IndexAddress(x.slot).Bytes())
 			x.stored = false
 			continue
 		}
-		r.batch.Set(key, keys.Seal(key, kv.AppendItems(keys.NewEnvelope(kv.MaxItemsBytes), x.Items)))
+		r.batch.Add(x.writeOp())
 		if !x.stored {
 			r.batch.Add(indexOp(x.slot))
 			x.stored = true

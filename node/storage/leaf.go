@@ -59,6 +59,21 @@ func (s *Store) ScanOutlines(partition uint16, first, last uint8, fn digestVisit
 	return s.scanLeaves(partition, first, last, kv.Key{}, decodeOutlined, fn)
 }
 
+// ScanEncoded is like [Store.ScanLeaves], but passes the result of [kv.AppendRecord] instead of the digest. fn may retain only that.
+func (s *Store) ScanEncoded(partition uint16, first, last uint8, after kv.Key, fn func(kv.Key, *kv.Record, []byte) error) error {
+	from, to, err := findLeavesRange(partition, first, last, after)
+	if err != nil {
+		return err
+	}
+	var record kv.Record
+	decode := func(payload []byte) (encoded []byte, err error) {
+		record, err = decodeRecord(payload)
+		return kv.Canonical(payload), err
+	}
+	d, err := scanReadable(s, from, to, decode, func(at keys.Address, encoded []byte) error { return fn(at.Slot.Key, &record, encoded) })
+	return errors.Join(err, d.err())
+}
+
 type digestVisitor = func(key kv.Key, r kv.Record, digest uint64) error
 
 // findLeavesRange returns the storage keys of the leaves [first, last]. If after is set, they begin behind its record.
@@ -203,14 +218,7 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 	// lost no further records since its last rebuild.
 	lost := !known || !maps.Equal(found, r.s.trees.getLeaf(partition, leaf))
 	if lost {
-		// The caches may still hold records that the disk has lost.
-		r.losses++
-		r.s.unreported.Add(1)
-		r.written.reset()
-		r.s.cache.Reset()
-		r.s.live.Reset()
-		r.s.segments.Reset()
-		r.s.recent.forgetAll()
+		r.forgetCached() // the caches may still hold records that the disk has lost
 	}
 	if err := r.reindexLeaves(leafID{partition, leaf}, leafID{partition, leaf}); err != nil || !lost {
 		return err
@@ -226,6 +234,17 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 	r.newKeys = append(r.newKeys, newKey{partition: partition, leaf: leaf, unknown: true})
 	r.deltas = append(r.deltas, correctionDeltas(partition, leaf, r.s.trees.getLeaf(partition, leaf), found)...)
 	return nil
+}
+
+// forgetCached empties the caches after records have changed without a commit.
+func (r *round) forgetCached() {
+	r.losses++
+	r.s.unreported.Add(1)
+	r.written.reset()
+	r.s.cache.Reset()
+	r.s.live.Reset()
+	r.s.segments.Reset()
+	r.s.recent.forgetAll()
 }
 
 // correctionDeltas returns the changes that make a Merkle leaf match its records. It takes the leaf's current

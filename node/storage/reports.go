@@ -28,8 +28,8 @@ func (r *round) reportCommitted() {
 	r.reports = slices.Delete(r.reports, 0, len(r.reports))
 }
 
-// UnreportedChanges counts the events that may have changed records without a call of [Options.OnCommit]: disk damage and
-// failed commits. State that was derived from those calls must be rebuilt when the count rises.
+// UnreportedChanges counts the events that may have changed records without a call of [Options.OnCommit]: disk damage,
+// failed commits and bulk loads. State that was derived from those calls must be rebuilt when the count rises.
 func (s *Store) UnreportedChanges() uint64 { return s.unreported.Load() }
 
 // RecordWrites returns how many records the store has changed or removed since it was opened, including fallback copies.

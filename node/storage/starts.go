@@ -115,14 +115,19 @@ func (r *round) ensureSchema(slot kv.Slot, c *Change) error {
 	if r.s.HasSchema(kv.SchemaLatest) || c.Unchanged {
 		return nil
 	}
-	needs := c.Record.Schema(slot.Key)
-	if r.s.opts.AllowsLarge && usesLargeSchema(c) {
-		needs = max(needs, kv.SchemaLarge)
-	}
-	if !r.s.HasSchema(needs) {
+	if needs := r.s.findSchema(slot.Key, c); !r.s.HasSchema(needs) {
 		return r.raiseSchema(needs)
 	}
 	return nil
+}
+
+// findSchema returns the schema version in which the store writes a change.
+func (s *Store) findSchema(key kv.Key, c *Change) kv.Schema {
+	needs := c.Record.Schema(key)
+	if s.opts.AllowsLarge && usesLargeSchema(c) {
+		needs = max(needs, kv.SchemaLarge)
+	}
+	return needs
 }
 
 // usesLargeSchema reports whether c has a value for a blob file, or writes that may be acknowledged while they are only in a

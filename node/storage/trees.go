@@ -24,7 +24,7 @@ type trees struct {
 	pending    pendingKeys
 	losses     map[leafID]bool // leaves that were found to have lost records since the store was opened
 
-	filterBudget keyfilter.Budget
+	filterBudget *keyfilter.Budget
 }
 
 // tree is one Merkle tree. The leaves are behind a pointer to keep the struct small, so that finding a tree

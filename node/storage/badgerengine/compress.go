@@ -88,13 +88,18 @@ func (e *badgerEngine) compressBatch(b *engine.Batch) *engine.Batch {
 func compressOps(d *dictionary.Dictionary, ops []engine.Op) {
 	var buffer []byte
 	for i, op := range ops {
-		if !op.Compressible {
-			continue
-		}
-		if buffer = d.Compress(buffer, op.Value); dictionary.SavesEnough(keys.EnvelopeBytes+len(buffer), len(op.Value)) {
-			ops[i].Value = keys.SealCompressed(op.Key, buffer)
+		if op.Compressible {
+			ops[i].Value = compressValue(d, op, &buffer)
 		}
 	}
+}
+
+// compressValue returns the value to store for op, which is compressed if that saves enough.
+func compressValue(d *dictionary.Dictionary, op engine.Op, buffer *[]byte) []byte {
+	if *buffer = d.Compress(*buffer, op.Value); dictionary.SavesEnough(keys.EnvelopeBytes+len(*buffer), len(op.Value)) {
+		return keys.SealCompressed(op.Key, *buffer)
+	}
+	return op.Value
 }
 
 // chooseDictionary runs a trial, and acts on its result.

@@ -40,8 +40,13 @@ const (
 
 func dictionaryKey(id uint64) []byte { return fmt.Append(nil, dictionaryKeyPrefix, id) }
 
-func (e *badgerEngine) dictionaryPath(id uint64) string {
-	return filepath.Join(e.path, fmt.Sprint(dictionaryFilePrefix, id))
+func dictionaryPath(dir string, id uint64) string {
+	return filepath.Join(dir, fmt.Sprint(dictionaryFilePrefix, id))
+}
+
+// sealDictionary returns the contents of both copies of a dictionary.
+func sealDictionary(d *dictionary.Dictionary) []byte {
+	return keys.Seal(dictionaryKey(d.ID), append(keys.NewEnvelope(len(d.Content)), d.Content...))
 }
 
 // loadDictionaries reads all dictionaries that have an intact copy, and restores their other copies.
@@ -133,8 +138,7 @@ func (e *badgerEngine) addDictionary(content []byte) (*dictionary.Dictionary, er
 
 // saveDictionary durably writes the copies of d that are missing or damaged. The caller must hold e.writing.
 func (e *badgerEngine) saveDictionary(d *dictionary.Dictionary) (wrote bool, err error) {
-	key, path := dictionaryKey(d.ID), e.dictionaryPath(d.ID)
-	envelope := keys.Seal(key, append(keys.NewEnvelope(len(d.Content)), d.Content...))
+	key, path, envelope := dictionaryKey(d.ID), dictionaryPath(e.path, d.ID), sealDictionary(d)
 	if found, _ := os.ReadFile(path); !bytes.Equal(found, envelope) {
 		wrote, err = true, datadir.ReplaceFile(path, envelope)
 	}
@@ -272,7 +276,7 @@ func (e *badgerEngine) removeRetired() error {
 	kept, keptFiles := c.listUnretired(), map[string]bool{}
 	var b engine.Batch
 	for id := range c.listKnown() {
-		if keptFiles[e.dictionaryPath(id)] = kept[id] != nil; kept[id] == nil {
+		if keptFiles[dictionaryPath(e.path, id)] = kept[id] != nil; kept[id] == nil {
 			b.Delete(dictionaryKey(id))
 		}
 	}

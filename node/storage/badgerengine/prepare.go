@@ -50,7 +50,7 @@ func prepareDir(dir string, o Options, in *inspector) error {
 	if err != nil {
 		return err
 	}
-	if err := in.checkAtStartup(manifest); err != nil {
+	if err := in.checkAtStartup(manifest, o.isVerified); err != nil {
 		return err
 	}
 	if err := os.Remove(filepath.Join(dir, closedName)); err != nil && !errors.Is(err, fs.ErrNotExist) {

@@ -319,7 +319,7 @@ func (d *Dir) ClearPending() error {
 // returns [ErrIncomplete], and the engine must not be opened.
 func (d *Dir) EnginePath(kind, sentinel string) (string, error) {
 	state := d.currentMarker().Engine
-	path := filepath.Join(d.path, "engine")
+	path, _ := d.findFolders()
 	if !state.Initialised {
 		return path, nil
 	}

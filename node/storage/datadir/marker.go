@@ -26,6 +26,9 @@ const (
 	compressedFormat = 3
 	// standbyFormat is the format version until a standby is promoted. Release 0.5 would serve its records, and rejects this version.
 	standbyFormat = 4
+	// switchedFormat is the format version while the engine is in its second folder. Release 0.8 would open the first, and rejects
+	// this version.
+	switchedFormat = 5
 )
 
 // damagedMarkerAdvice ends the errors that damage can cause too. The marker file has no checksum, so a changed value
@@ -52,10 +55,15 @@ type marker struct {
 	Compressed bool `json:"compressed,omitzero"`
 	// Standby says that the records are a copy from a backup, which must not be served.
 	Standby bool `json:"standby,omitzero"`
+	// Switched says that the engine is in its second folder: see [Dir.SwitchEngine].
+	Switched bool `json:"switched,omitzero"`
 }
 
 // minFormat returns the oldest format version of the marker file that can represent m.
 func (m marker) minFormat() int {
+	if m.Switched {
+		return switchedFormat
+	}
 	if m.Standby {
 		return standbyFormat
 	}
@@ -111,15 +119,17 @@ func parseMarker(text []byte) (marker, error) {
 		return marker{}, fmt.Errorf("%w: %w", engine.ErrCorrupt, err)
 	}
 	switch {
-	case m.Format > standbyFormat:
-		return marker{}, fmt.Errorf("%w: found format %d, but this version supports up to %d", engine.ErrFormat, m.Format, standbyFormat)
+	case m.Format > switchedFormat:
+		return marker{}, fmt.Errorf("%w: found format %d, but this version supports up to %d", engine.ErrFormat, m.Format, switchedFormat)
 	case m.NodeID == 0 || m.Node == "":
 		return marker{}, fmt.Errorf("%w: the node id or name is missing", engine.ErrCorrupt)
 	case m.Format < markerFormat:
 		return marker{}, fmt.Errorf("%w: the format is missing", engine.ErrCorrupt)
+	case m.Switched != (m.Format == switchedFormat):
+		return marker{}, fmt.Errorf("%w: format %d contradicts the field switched", engine.ErrCorrupt, m.Format)
 	case m.Standby != (m.Format == standbyFormat):
 		return marker{}, fmt.Errorf("%w: format %d contradicts the field standby", engine.ErrCorrupt, m.Format)
-	case !m.Standby && m.Compressed != (m.Format == compressedFormat):
+	case !m.Standby && !m.Switched && m.Compressed != (m.Format == compressedFormat):
 		return marker{}, fmt.Errorf("%w: format %d contradicts the field compressed", engine.ErrCorrupt, m.Format)
 	}
 	// A damaged field name would otherwise silently reset its field, such as the warning that the node has lost its data.

@@ -44,6 +44,9 @@ var (
 	// ErrClosed means that the store or engine is closed.
 	ErrClosed = errors.New("storage is closed")
 
+	// ErrUndecided means that a restart may or may not find the effect of a failed [Loader.Adopt].
+	ErrUndecided = errors.New("the switch to the rebuilt data has an unknown outcome")
+
 	// ErrTooLarge means that a write does not fit into one transaction of the engine.
 	ErrTooLarge = errors.New("too large for one transaction")
 )
