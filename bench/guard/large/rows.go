@@ -36,6 +36,7 @@ var rows = []row{
 	{"fill three nodes", 3, reportFill},
 	{"slow disks", 3, measureSlowDisks},
 	{"refill", 3, measureRefill},
+	{"refill under load", 3, measureRefillLatency},
 }
 
 func listRows() string {
