@@ -45,6 +45,10 @@ type Config struct {
 	Suspects SuspectLeaves
 	Peers    Peers
 	Mover    Mover
+	// BeginBulkCopy starts a copy of about the given number of records, under the view with the given digest. If it is nil, or
+	// fewer than MinBulkRecords are missing, the node only merges.
+	BeginBulkCopy  func(digest, records uint64) (BulkCopy, error)
+	MinBulkRecords uint64
 	// Budget paces the exchanges. If it is nil, they never pause.
 	Budget *budget.Budget
 	// Replaying reports whether hinted handoff from or to this node is running. Anti-entropy then waits,
@@ -110,6 +114,9 @@ type Exchanger struct {
 	collector  statsCollector
 	contact    contactTracker
 	scrubber   scrubber
+	progress   rebuildMeter
+
+	rebuiltView uint64 // digest of the last view under which Run has considered a bulk copy
 
 	repairLock chan struct{} // a semaphore of size 1, held while Repair runs
 	wake       chan struct{} // signals Run that the inbox is not empty
@@ -162,7 +169,11 @@ func (x *Exchanger) Run(ctx context.Context) {
 
 	s := &schedule{interval: x.Interval, shortInterval: x.ShortInterval, parallel: x.MaxPeers, seed: x.seed}
 	for ctx.Err() == nil {
-		for _, t := range x.planTasks(s) {
+		tasks := x.planTasks(s)
+		if slices.ContainsFunc(tasks, task.isCatchUp) {
+			x.rebuildOnce(ctx, s)
+		}
+		for _, t := range tasks {
 			running.Go(func() {
 				o := x.runTask(ctx, t)
 				x.postToInbox(func(in *inbox) { in.outcomes = append(in.outcomes, o) })
@@ -238,10 +249,7 @@ func (x *Exchanger) planTasks(s *schedule) []task {
 	s.suspended = x.Suspended != nil && x.Suspended()
 	behind := 0
 	tasks := s.nextTasks(now, x.Peers.Connected, func(h ownedPartition) []kv.NodeID {
-		unmerged, _ := x.Node.PendingSources(h.partition, h.owners)
-		sources := appendMissing(s.distances.selectNearer(unmerged), unmerged)
-		sources = appendMissing(sources, x.rounds.promoteNearer(h.partition, s.distances))
-		sources = appendMissing(sources, x.rounds.pendingSources(h.partition))
+		sources := x.listSources(h, s.distances)
 		if len(sources) > 0 {
 			behind++
 		}
@@ -249,6 +257,14 @@ func (x *Exchanger) planTasks(s *schedule) []task {
 	})
 	x.collector.setCatchUpProgress(len(s.ownership.owned), behind)
 	return tasks
+}
+
+// listSources returns the replicas from which this node must still merge a partition, in the order in which it does so.
+func (x *Exchanger) listSources(h ownedPartition, d distances) []kv.NodeID {
+	unmerged, _ := x.Node.PendingSources(h.partition, h.owners)
+	sources := appendMissing(d.selectNearer(unmerged), unmerged)
+	sources = appendMissing(sources, x.rounds.promoteNearer(h.partition, d))
+	return appendMissing(sources, x.rounds.pendingSources(h.partition))
 }
 
 // runTask runs the exchanges of one task with a peer and returns their results. A task that catches up on

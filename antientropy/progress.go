@@ -1,6 +1,7 @@
 package antientropy
 
 import (
+	"sync"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
@@ -95,4 +96,58 @@ func (e *exchange) updateMeter(partition uint16, update func(*transferMeter)) {
 		defer e.rounds.mu.Unlock()
 		update(&e.rounds.meter)
 	}
+}
+
+// Rebuild describes a running [BulkCopy].
+type Rebuild struct {
+	Copied, Left uint64        // numbers of records
+	TimeLeft     time.Duration // at the recent rate; 0 if that is unknown
+}
+
+// rebuildMeter measures a bulk copy. It is safe for concurrent use.
+type rebuildMeter struct {
+	mu    sync.Mutex
+	meter *transferMeter // nil unless a copy is running
+	total uint64
+}
+
+func (r *rebuildMeter) begin(now time.Time, total uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.meter, r.total = new(newTransferMeter(now)), total
+}
+
+func (r *rebuildMeter) addCopied(now time.Time, records uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.meter.addCopied(now, 0, records, 0)
+}
+
+// finishCopying leaves no records to copy, even if the estimate was too high.
+func (r *rebuildMeter) finishCopying() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.total = 0
+}
+
+func (r *rebuildMeter) end() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.meter = nil
+}
+
+// RebuildProgress returns the state of the running bulk copy, or nil if there is none.
+func (x *Exchanger) RebuildProgress() *Rebuild {
+	r := &x.progress
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.meter == nil {
+		return nil
+	}
+	t := r.meter.measure(x.Now(), nil)
+	p := &Rebuild{Copied: t.Copied, Left: r.total - min(r.total, t.Copied)}
+	if t.RecordRate > 0 {
+		p.TimeLeft = time.Duration((p.Left+t.RecordRate-1)/t.RecordRate) * time.Second
+	}
+	return p
 }

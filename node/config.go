@@ -184,6 +184,7 @@ func (c Config) withDefaults() (Config, error) {
 	c.Defaults.N = cmp.Or(c.Defaults.N, DefaultN)
 	c.Defaults.Timeout = cmp.Or(c.Defaults.Timeout, DefaultTimeout)
 	c.Repairs.Patience = cmp.Or(c.Repairs.Patience, DefaultPatience)
+	c.Repairs.MinBulkRecords = cmp.Or(c.Repairs.MinBulkRecords, minBulkRecords)
 	switch {
 	case len(c.Secrets) == 0:
 		return c, configError("%w", secret.ErrNone)
@@ -358,3 +359,6 @@ func resolveAddress(ctx context.Context, address string) (netip.AddrPort, error)
 	}
 	return netip.AddrPortFrom(best, uint16(port)), nil
 }
+
+// minBulkRecords is the number of missing records from which a bulk copy is worth its fixed cost of about a dozen syncs.
+const minBulkRecords = 256

@@ -51,6 +51,9 @@ func (m *repairService) Repairs() schema.RepairState {
 		m.log.Warn("could not load the time of the last backup", zap.Error(err))
 	}
 	out.LostFile, out.FailingJobs = m.files.describeLoss(), m.listFailingJobs()
+	if r := repairs.Rebuild; r != nil {
+		out.Sync.Rebuild = &schema.Rebuild{Copied: r.Copied, Left: r.Left, SecondsLeft: r.TimeLeft.Seconds()}
+	}
 	if st.OutOfSync > 0 {
 		out.Sync.Cause = st.Cause.String()
 	}

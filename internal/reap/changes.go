@@ -45,6 +45,9 @@ func (r *Reaper) NoteCommit(partition uint16, key kv.Key, old, next *kv.Record) 
 	s.markDue(at, r.estimateDue(key, next))
 }
 
+// ScanAllAgain makes the next passes scan every record. It must be called after records were added without [Reaper.NoteCommit].
+func (r *Reaper) ScanAllAgain() { r.rescans.Add(1) }
+
 // estimateDue returns when a record must be scanned, regardless of other records, or zero if never.
 func (r *Reaper) estimateDue(key kv.Key, record *kv.Record) time.Time {
 	if r.isPermanent(record) {

@@ -76,7 +76,7 @@ type Node interface {
 	Pledges() pledge.Table
 	// Restoring reports whether a backup is being restored. Garbage collection must wait until the restore
 	// ends. Otherwise the restore could not tell whether a missing record was lost, or was deleted and then
-	// garbage-collected; see [ClassifyOld].
+	// garbage-collected; see [ClassifyOld]. It is also true while the node holds records that its store does not show yet.
 	Restoring() bool
 	// LinksDigest returns a hash of the links of all buckets, or 0 if there are none.
 	LinksDigest() uint64

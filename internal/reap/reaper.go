@@ -140,6 +140,7 @@ type Reaper struct {
 	stats Stats
 
 	schedules scheduleSet
+	rescans   atomic.Uint64 // calls of ScanAllAgain, each of which outdates the schedules like a change of the buckets
 	// isStarting is set during the first cycle of Run.
 	isStarting atomic.Bool
 
@@ -301,7 +302,7 @@ func (r *Reaper) reapPartitions(ctx context.Context, partitions []uint16) (passe
 func (r *Reaper) scanPartition(ctx context.Context, partition uint16) *pass {
 	buckets := r.Buckets()
 	p := &pass{Reaper: r, partition: partition, linksDigest: buckets.LinksDigest()}
-	p.schedule = r.schedules.beginPass(partition, buckets.Digest(), r.Now(), r.Skew)
+	p.schedule = r.schedules.beginPass(partition, buckets.Digest()+r.rescans.Load(), r.Now(), r.Skew)
 	p.scanRecords(ctx)
 	return p
 }

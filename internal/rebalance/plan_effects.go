@@ -27,22 +27,27 @@ type Share struct {
 	Responding   bool   `json:"answers"` // whether the node responded; if not, its sizes are estimates
 }
 
-// A node spends time on each record that it copies, and on each of its bytes on disk. These rates per second are for an idle node
-// with two slow cores and more data than memory, which is when an estimate matters. See "Rebuild time" in docs/sizing.md.
-const (
-	copyRecordRate = 50_000
-	copyByteRate   = 12e6
-)
+// copyRate says how many records, and how many of their bytes on disk, a node copies per second. It spends time on both.
+type copyRate struct{ records, bytes float64 }
+
+// chooseCopyRate returns the rate of an idle node with two slow cores and more data than memory, which is when an estimate matters. A
+// node without replicas is filled in bulk. See "Rebuild time" in docs/sizing.md.
+func chooseCopyRate(replicas int) copyRate {
+	if replicas == 0 {
+		return copyRate{records: 300_000, bytes: 80e6}
+	}
+	return copyRate{records: 50_000, bytes: 12e6}
+}
 
 // estimateReplicaSeconds returns how long a node takes to copy an average partition replica of the given size in bytes.
-func (p *planner) estimateReplicaSeconds(replicas map[kv.NodeID]int, size float64) float64 {
+func (p *planner) estimateReplicaSeconds(replicas map[kv.NodeID]int, size float64, rate copyRate) float64 {
 	records := replicaSize(replicas, func(id kv.NodeID) (uint64, bool) {
 		if status := p.findNode(id).Status; status != nil {
 			return status.Records, status.Records > 0
 		}
 		return 0, false
 	})
-	return records/copyRecordRate + size/copyByteRate
+	return records/rate.records + size/rate.bytes
 }
 
 // computeShares computes how much data each node holds before and after the change.
@@ -65,7 +70,6 @@ func (p *planner) computeShares(next *ring.Layout) {
 		}
 	}
 	slices.SortFunc(members, func(a, b ring.Member) int { return compareNames(a.Name, b.Name) })
-	most := 0
 	for _, m := range members {
 		s := Share{Name: m.Name, Zone: m.Zone, Weight: m.Weight, Replicas: before[m.ID], NextReplicas: after[m.ID]}
 		s.Bytes = uint64(size * float64(s.Replicas))
@@ -85,9 +89,8 @@ func (p *planner) computeShares(next *ring.Layout) {
 		p.plan.Replicas += s.NextReplicas
 		p.plan.Moved += incoming[m.ID]
 		p.plan.Bytes += fetched
-		most = max(most, incoming[m.ID])
+		p.plan.Seconds = max(p.plan.Seconds, float64(incoming[m.ID])*p.estimateReplicaSeconds(before, size, chooseCopyRate(s.Replicas)))
 	}
-	p.plan.Seconds = float64(most) * p.estimateReplicaSeconds(before, size)
 }
 
 // warnOfWait warns about unreachable members, and says whether the change will wait for them.

@@ -106,7 +106,7 @@ func TestJoinPlan(t *testing.T) {
 	if p.Title != "layout 2: 3 members become 5" || p.Layout != 2 || p.Replicas != 3072 || len(p.Warnings) > 0 {
 		t.Errorf("%+v", p)
 	}
-	if p.Moved < 1228 || p.Moved > 1232 || p.Bytes < 11*gigabyte/10 || p.Bytes > 13*gigabyte/10 || p.Seconds < 90 || p.Seconds > 130 {
+	if p.Moved < 1228 || p.Moved > 1232 || p.Bytes < 11*gigabyte/10 || p.Bytes > 13*gigabyte/10 || p.Seconds < 6 || p.Seconds > 20 {
 		t.Errorf("moves %d replicas, %d bytes in %v s", p.Moved, p.Bytes, p.Seconds)
 	}
 	first, last := p.Shares[0], p.Shares[4]

@@ -165,6 +165,7 @@ type Core struct {
 	storeSender    atomic.Pointer[peer.Client] // the same client, for the commit goroutine, which starts before Connect
 	commitReaper   atomic.Pointer[reap.Reaper] // likewise the garbage collector
 	commitObserver atomic.Pointer[CommitObserver]
+	bulkCopy       atomic.Pointer[bulkCopy] // nil unless one is running
 	peers          *peer.Server
 	courier        *rebalance.Syncer
 	feeder         *antientropy.Feeder
@@ -351,6 +352,7 @@ func (c *Core) openReplica() (err error) {
 		Self: c.id, Store: c.store, View: c.views.Current, PendingView: c.pendingLayouts.PendingView, Sync: c.opts.Sync, Tracker: c.admission,
 		ScheduleCheck: func(partition uint16, leaf uint8) { c.repairs.exchanger.ScheduleCheck(partition, leaf) },
 		Refuses:       c.pledges.Refuses,
+		ListHolders:   c.listHolders,
 		Sessions:      c.sessions,
 		StableN:       c.findStableN,
 		HasSmallN:     c.smallN.HasBucket,

@@ -2,6 +2,7 @@ package core
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/internal/bucket/migration"
@@ -19,7 +20,7 @@ func (c *Core) openPledges() (err error) {
 	c.pledges, err = keeper.Open(keeper.Config{
 		Self: c.id, Node: protocolAdapter{c}, Store: c.store, Ledger: c.ledger, DefaultN: c.opts.Defaults.N, Log: c.world.Log,
 		Table: metadataEntry{c.metadata(), metadataPledges}, State: metadataEntry{c.metadata(), metadataRefused},
-		OnRelease: func() { c.repairs.quarantine.Wake() },
+		OnRelease: func() { c.repairs.quarantine.Wake() }, HasHiddenRecords: c.isCopyingInBulk,
 	})
 	return err
 }
@@ -95,4 +96,16 @@ func (a protocolAdapter) SyncSmallN(
 	ctx context.Context, to kv.NodeID, m tablesync.Message[smalln.Table],
 ) (tablesync.Message[smalln.Table], error) {
 	return a.client.SyncSmallN(ctx, to, m)
+}
+
+// listHolders implements [replica.Config.ListHolders]. It leaves out an owner only if no request can write the bucket's keys to it,
+// and it has pledged that it holds no older ones.
+func (c *Core) listHolders(v ring.View, name string, p ring.Partition) []kv.NodeID {
+	owners := v.Owners(p, kv.MaxN)
+	e, _ := c.Buckets().Get(name)
+	if !e.HasHomes && !e.ReplicasOnly {
+		return owners
+	}
+	n := slices.Max(append(e.Factors.All(), e.NOrDefault(c.opts.Defaults.N)))
+	return slices.DeleteFunc(slices.Clone(owners), func(id kv.NodeID) bool { return !v.Owns(id, p, n) && c.hasPledged(id, name, p) })
 }

@@ -260,6 +260,7 @@ func (c *Core) recordDepartures() {
 
 // onLayoutChange wakes every component that depends on the ring layouts.
 func (c *Core) onLayoutChange() {
+	c.checkBulkCopy()
 	c.quarantineIfNotJoining()
 	c.ledger.WakeAnnouncer()
 	c.admission.wake()

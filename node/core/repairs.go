@@ -44,6 +44,8 @@ type RepairOptions struct {
 	// OldWrites is how long writes may still use a bucket's old replication factor after all nodes have
 	// learned the new one. The default is the maximum request timeout plus a margin.
 	OldWrites time.Duration
+	// MinBulkRecords is how many records a nearly empty node must lack to copy them in bulk. With zero, it never does.
+	MinBulkRecords uint64
 }
 
 // defaultChapter is the default time between the checkpoints that let other members detect a rollback of this
@@ -94,9 +96,14 @@ func (c *Core) initRepairs() {
 	})
 	c.initAnnouncer()
 	r.repairLog = repairlog.New(c.id, c.NodeName)
+	var beginBulkCopy func(digest, records uint64) (antientropy.BulkCopy, error)
+	if o.MinBulkRecords > 0 {
+		beginBulkCopy = c.beginBulkCopy
+	}
 	r.exchanger = antientropy.New(antientropy.Config{
 		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Node: adapter, Suspects: suspectLeaves{c},
 		Peers: c.client, Mover: c.client, FindCovered: c.store.FindCoveredLeaves,
+		BeginBulkCopy: beginBulkCopy, MinBulkRecords: o.MinBulkRecords,
 		Budget: c.world.Budget, Replaying: c.isReplayingHints, Now: time.Now, Random: c.world.Random,
 		Log: log.Named("antientropy"), RepairLog: r.repairLog, IsRestart: c.store.Starts() > 1,
 		Interval: o.Exchange, RecheckDelay: o.SecondLook, ScrubPeriod: o.Scrub, Suspended: c.opts.IsAntiEntropyOff,
@@ -218,6 +225,7 @@ type RepairStats struct {
 
 	HintCounts map[kv.NodeID]map[uint16]int // see [hints.Log.CountByPartition]
 	Contact    antientropy.Contact
+	Rebuild    *antientropy.Rebuild // nil unless a bulk copy is running
 }
 
 // RepairStats returns the current counters of all repair mechanisms. It must be called after Connect.
@@ -226,7 +234,7 @@ func (c *Core) RepairStats() RepairStats {
 	return RepairStats{
 		Hints: r.replayer.Stats(), ReadRepair: r.readRepairer.Stats(), AntiEntropy: r.exchanger.Stats(), Reap: c.ReapStats(),
 		Cleanup: r.cleaner.Stats(), FedKeys: c.feeder.KeysSent(), Quarantined: r.quarantine.Len(),
-		HintCounts: r.hintLog.CountByPartition(), Contact: r.exchanger.Contact(),
+		HintCounts: r.hintLog.CountByPartition(), Contact: r.exchanger.Contact(), Rebuild: r.exchanger.RebuildProgress(),
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/base/budget"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -191,17 +192,7 @@ func (p *pull) fetchPage(ctx context.Context, req PullRequest) (reply PullReply,
 // tombstone garbage collection. mergeParcels then adds the current round number to p.numbers, which the next
 // request passes to the sender.
 func (p *pull) mergeParcels(ctx context.Context, digest uint64, parcels []kv.Parcel) []error {
-	errs, added := p.merger.MergeAndCount(ctx, digest, parcels, func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error) {
-		req := message.ValueRequest{
-			Fence: message.Fence{Digest: digest}, Key: key, Fallback: p.fallback,
-			Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
-		}
-		endTrip := antientropy.BeginRoundTrip(ctx)
-		data, err := p.Value(ctx, p.from, req)
-		endTrip()
-		p.bytes.Add(int64(len(data)))
-		return data, err
-	})
+	errs, added := p.merger.MergeAndCount(ctx, digest, parcels, p.newValueFetcher(digest))
 	p.added += added
 	for i, err := range errs {
 		p.bytes.Add(int64(len(parcels[i].Record)))
@@ -211,6 +202,21 @@ func (p *pull) mergeParcels(ctx context.Context, digest uint64, parcels []kv.Par
 		p.merged = p.merged || err == nil && len(parcels[i].Record) > 0
 	}
 	return errs
+}
+
+// newValueFetcher returns a function that fetches the large values of a page, which was read under the layouts with the given digest.
+func (p *pull) newValueFetcher(digest uint64) func(context.Context, kv.Key, kv.Version) ([]byte, error) {
+	return func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error) {
+		req := message.ValueRequest{
+			Fence: message.Fence{Digest: digest}, Key: key, Fallback: p.fallback,
+			Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
+		}
+		endTrip := antientropy.BeginRoundTrip(ctx)
+		data, err := p.Value(ctx, p.from, req)
+		endTrip()
+		p.bytes.Add(int64(len(data)))
+		return data, err
+	}
 }
 
 // requireReapNumber adds a tombstone garbage collection round to the next pull request. The node that serves
@@ -369,6 +375,33 @@ func (p *leafPull) mergePage(ctx context.Context, got page) error {
 	}
 	p.records += len(retry)
 	return err
+}
+
+// PartitionPage is a page of another node's records that has not been merged.
+type PartitionPage struct {
+	Parcels    []kv.Parcel
+	Fence      uint64 // digest of the layouts under which the page was read
+	Next       kv.Key // the key behind which the next page begins, or zero at the end of the partition
+	FetchValue func(context.Context, kv.Key, kv.Version) ([]byte, error)
+}
+
+// FetchPartitionPage fetches the records of a partition that this node owns, behind the key after. The other node first raises its
+// reap number to the given one. It skips its damaged records.
+func (c *Client) FetchPartitionPage(ctx context.Context, from kv.NodeID, partition uint16, after kv.Key, reap uint64) (PartitionPage, error) {
+	p, got := &pull{Client: c, from: from}, page{req: PullRequest{Partition: partition, After: after}}
+	for leaf := range merkle.Leaves {
+		if after == (kv.Key{}) || leaf >= int(after.Leaf()) {
+			got.req.Leaves = append(got.req.Leaves, uint8(leaf))
+		}
+	}
+	if reap > 0 {
+		got.req.Reap = []PartitionNumber{{Partition: partition, Number: reap}}
+	}
+	var next PullRequest
+	if got.reply, got.digest, got.err = p.fetchPage(ctx, got.req); got.err == nil && got.reply.More {
+		next, got.err = got.nextRequest()
+	}
+	return PartitionPage{Parcels: got.reply.Parcels, Fence: got.digest, Next: next.After, FetchValue: p.newValueFetcher(got.digest)}, got.err
 }
 
 // PullValue fetches a large value (one stored outside its record) from another node, and overwrites the local

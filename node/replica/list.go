@@ -181,7 +181,7 @@ func (r *Replica) stalePartitions(v ring.View, req *message.ListRequest) (all []
 	first, end := bucket.PrefixPartitions(req.Bucket, cmp.Or(index.FormatTag(req.Group), req.Prefix), v.Partitions(), v.Partition)
 	for i := first; i < end; i++ {
 		p := ring.Partition(i)
-		if v.Owns(r.self, p, req.N) && (!r.tracker.InSync(uint16(i), v.Owners(p, kv.MaxN)) || r.hasSuspectLeaf(uint16(i))) {
+		if v.Owns(r.self, p, req.N) && (!r.hasCaughtUp(v, req.Bucket, uint16(i)) || r.hasSuspectLeaf(uint16(i))) {
 			all = append(all, uint16(i))
 		}
 	}

@@ -194,13 +194,18 @@ func (r *Replica) noteCorruption(slot kv.Slot, err error) {
 // isInSync reports whether this node's reply for a record counts toward a quorum. Besides a completed
 // startup, that requires two things:
 //
-//   - This node has caught up with every possible replica of the partition. The request's n replicas are not
-//     enough, because the record may have been written with a larger n.
+//   - This node has caught up with every replica that may hold the bucket's keys: see hasCaughtUp.
 //   - No data loss is suspected in the record's Merkle tree leaf. After a loss, even a readable record may
 //     lack some writes.
 func (r *Replica) isInSync(v ring.View, slot kv.Slot) bool {
-	return r.tracker.Registered() && r.tracker.InSync(slot.Partition, v.Owners(ring.Partition(slot.Partition), kv.MaxN)) &&
-		!r.tracker.IsSuspect(slot.Partition, slot.Key.Leaf())
+	return r.tracker.Registered() && r.hasCaughtUp(v, slot.Key.Bucket, slot.Partition) && !r.tracker.IsSuspect(slot.Partition, slot.Key.Leaf())
+}
+
+// hasCaughtUp reports whether this node has merged a partition, since its last data loss, from all owners that may hold records of a
+// bucket. The bucket's n replicas are not enough, because a record may have been written with a larger n.
+func (r *Replica) hasCaughtUp(v ring.View, bucket string, partition uint16) bool {
+	return r.tracker.InSync(partition, v.Owners(ring.Partition(partition), kv.MaxN)) ||
+		r.listHolders != nil && r.tracker.InSync(partition, r.listHolders(v, bucket, ring.Partition(partition)))
 }
 
 // verifyLeaf reports whether the stored records in a key's Merkle tree leaf match the leaf's hash, and marks

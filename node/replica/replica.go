@@ -42,6 +42,7 @@ type Replica struct {
 	tracker       SyncTracker
 	scheduleCheck func(partition uint16, leaf uint8)
 	refuses       func(kv.Slot) bool
+	listHolders   func(ring.View, string, ring.Partition) []kv.NodeID
 	sessions      *session.Tracker
 	stableN       func(bucket string) int
 	hasSmallN     func(bucket string) bool
@@ -110,6 +111,8 @@ type Config struct {
 	HomeBuckets HomeBuckets
 	// Refuses reports whether garbage collection relies on this node not to store a record. It must not block.
 	Refuses func(kv.Slot) bool
+	// ListHolders returns the owners of a partition that may hold records of a bucket. It must not block. If it is nil, all may.
+	ListHolders func(v ring.View, bucket string, p ring.Partition) []kv.NodeID
 	// Sessions and StableN are needed only for the requests of sessions. StableN returns the replication factor of a bucket
 	// whose replicas may serve sessions by themselves, and otherwise 0.
 	Sessions *session.Tracker
@@ -127,7 +130,7 @@ func New(c Config) (*Replica, error) {
 	r := &Replica{
 		self: c.Self, store: c.Store, view: c.View, pendingView: c.PendingView, sync: c.Sync, tracker: c.Tracker, scheduleCheck: c.ScheduleCheck,
 		homeBuckets: c.HomeBuckets, refuses: c.Refuses, clock: c.Clock, log: c.Log, sessions: c.Sessions, stableN: c.StableN,
-		hasSmallN: c.HasSmallN,
+		hasSmallN: c.HasSmallN, listHolders: c.ListHolders,
 	}
 	if err := cmp.Or(
 		r.reapNumbers.load(c.Store, reapPrefix), r.reapReserved.load(c.Store, reservedPrefix), r.homeEpochs.load(c.Store, homePrefix),

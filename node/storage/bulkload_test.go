@@ -163,7 +163,7 @@ func describeEntries(t *testing.T, e engine.Engine) map[string]string {
 			found[string(key)] = ""
 		case 'p':
 			found["parts"] += "."
-		case 'b', 'm', 'n', 'v', 'w', 'x', 'z':
+		case 'b', 'e', 'm', 'n', 'v', 'w', 'z':
 			found[string(key)] = string(payload)
 		}
 		return err

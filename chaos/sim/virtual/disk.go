@@ -69,6 +69,14 @@ func (e *slowEngine) EntriesRead() uint64 {
 	return 0
 }
 
+// NewLoader implements [engine.Replaceable].
+func (e *slowEngine) NewLoader() (engine.Loader, error) {
+	if replaceable, ok := e.Engine.(engine.Replaceable); ok {
+		return replaceable.NewLoader()
+	}
+	return nil, errors.ErrUnsupported
+}
+
 // minReadTime is the minimum duration of a disk read. If reads took no time, the Go scheduler would decide
 // whether a node gets its local result before or after it sends requests to other nodes. The duration also
 // varies by key, so that goroutines that start together do not wake up together.

@@ -103,6 +103,9 @@ func (e *examination) checkSyncState(n schema.Node, report schema.RepairState, r
 		if s.Cause == "set back" {
 			why = " because its disk was emptied or rolled back"
 		}
+		if s.Rebuild != nil {
+			why += " (" + s.Rebuild.Describe() + ")"
+		}
 		e.addf(Warn, CatchingUp, "keep the other nodes running",
 			"%s is catching up%s: it does not count toward read quorums in %s of %s partitions",
 			n.Name, why, humanize.Comma(int64(s.CatchingUp)), humanize.Comma(int64(s.Partitions)))

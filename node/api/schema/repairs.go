@@ -1,6 +1,7 @@
 package schema
 
 import (
+	"fmt"
 	"math/bits"
 	"time"
 )
@@ -83,6 +84,27 @@ type SyncState struct {
 	Suspect              int    `json:"doubted"` // number of key ranges that contain damaged records
 	// number of records that the node has fetched since startup to catch up after data loss
 	Pulled uint64 `json:"pulled"`
+	// Rebuild is present while a nearly empty node copies its records in bulk.
+	Rebuild *Rebuild `json:"rebuild,omitempty"`
+}
+
+// Rebuild is the progress of a bulk copy.
+type Rebuild struct {
+	Copied      uint64  `json:"copied"`       // number of records
+	Left        uint64  `json:"left"`         // estimated number of records; 0 while the copy is being added to the store
+	SecondsLeft float64 `json:"seconds_left"` // at the recent rate; 0 if that is unknown
+}
+
+// Describe returns the progress in words, such as "40%, about 2m30s left".
+func (r Rebuild) Describe() string {
+	switch percent := 100 * r.Copied / max(r.Copied+r.Left, 1); {
+	case r.Left == 0:
+		return "finishing"
+	case r.SecondsLeft == 0:
+		return fmt.Sprintf("%d%%", percent)
+	default:
+		return fmt.Sprintf("%d%%, about %s left", percent, time.Duration(r.SecondsLeft)*time.Second)
+	}
 }
 
 // FailingJob is background work that keeps failing.

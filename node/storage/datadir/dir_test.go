@@ -142,7 +142,7 @@ func TestDirWithInvalidMarker(t *testing.T) {
 		{"no node", `"00000000000000ff"`, `"0000000000000000"`, engine.ErrCorrupt, []string{"the node id or name is missing"}},
 		{"bad id", `"00000000000000ff"`, `"xy"`, engine.ErrCorrupt, []string{"16 hexadecimal digits"}},
 		{"damaged flag", `"format": 1`, `"format": 1, "emptiee": true`, engine.ErrCorrupt, []string{"emptiee", "--rejoin-empty"}},
-		{"later format", `"format": 1`, `"format": 5`, engine.ErrFormat, []string{"format 5", "run the version that wrote it"}},
+		{"later format", `"format": 1`, `"format": 6`, engine.ErrFormat, []string{"format 6", "run the version that wrote it"}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {

@@ -28,7 +28,10 @@ type Config struct {
 	DefaultN     int
 	// OnRelease is called when the node accepts records that it had refused. It must not block.
 	OnRelease func()
-	Log       *zap.Logger
+	// HasHiddenRecords reports whether the node may have accepted records that Store does not show yet. It then adds nothing to its
+	// pledge.
+	HasHiddenRecords func() bool
+	Log              *zap.Logger
 }
 
 // Node is this node's knowledge of the cluster.

@@ -219,6 +219,9 @@ var errNoneVacant = errors.New("the partition has records of all the buckets")
 
 // findVacant returns the part of the scope in which the store has no record. A partition that cannot be read is not vacant.
 func (u *updater) findVacant(ctx context.Context, s pledge.Scope) pledge.Scope {
+	if u.cfg.HasHiddenRecords() {
+		return nil
+	}
 	unseen := make(map[uint16]map[string]bool)
 	for p := range s.Partitions().All() {
 		buckets := make(map[string]bool)

@@ -259,6 +259,8 @@ type memberRow struct {
 	Alive    bool   `json:"alive"`
 	Late     bool   `json:"late,omitempty"`
 	Gone     bool   `json:"gone,omitempty"`
+	// Rebuild is set for a member that has lost its disk and kept its ID, while it copies its records in bulk.
+	Rebuild *schema.Rebuild `json:"rebuild,omitempty"`
 }
 
 // Run prints the members and the topology change in progress, if there is one.
@@ -271,10 +273,23 @@ func (c *clusterShowCmd) Run(ctx context.Context, env *base.Env) error {
 		return fmt.Errorf("%s has not joined a cluster yet: start one node with --bootstrap", cluster.Node)
 	}
 	s := summarizeCluster(cluster)
+	if s.Change == nil {
+		s.addRebuilds(ctx, cluster)
+	}
 	if err := c.Print(env.Stdout, s, func(p *base.Page) { printSummary(p, s) }); err != nil || len(c.Only) == 0 {
 		return err
 	}
 	return s.checkOnlyNeeded(c.Only)
+}
+
+// addRebuilds asks the live members for their rebuilds. It waits only briefly, because the layout is worth showing without them.
+func (s ClusterSummary) addRebuilds(ctx context.Context, cluster schema.Cluster) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	state, _ := fetchClusterState(ctx, cluster, func(n schema.Node) bool { return n.Member && n.Alive })
+	for i := range s.Members {
+		s.Members[i].Rebuild = state.Repairs[s.Members[i].Node].Sync.Rebuild
+	}
 }
 
 // checkOnlyNeeded returns nil if the cluster needs only the named nodes, so that all other nodes can be
@@ -324,7 +339,7 @@ func summarizeCluster(c schema.Cluster) ClusterSummary {
 		}
 		switch {
 		case n.Member:
-			s.Members = append(s.Members, memberRow{n.Name, n.Zone, n.Weight, n.Partitions, n.Alive, n.Late, n.Gone})
+			s.Members = append(s.Members, memberRow{n.Name, n.Zone, n.Weight, n.Partitions, n.Alive, n.Late, n.Gone, nil})
 		case n.Alive:
 			s.Others = append(s.Others, n.Name)
 		}
@@ -341,6 +356,8 @@ func (s ClusterSummary) describeMember(m memberRow) string {
 		return "removed: its remaining replicas are rebuilt once all members are up"
 	case m.Late:
 		return "late: " + lateAdvice
+	case m.Rebuild != nil:
+		return "rebuilding, " + m.Rebuild.Describe()
 	case m.Alive:
 		return "alive"
 	case !s.seesMajority():

@@ -197,6 +197,8 @@ func formatSyncState(r schema.RepairState) string {
 	switch {
 	case !s.Registered:
 		text = "starting"
+	case s.Rebuild != nil:
+		text = "rebuilding, " + s.Rebuild.Describe()
 	case s.CatchingUp > 0:
 		text = fmt.Sprintf("catching up, %d of %d", s.Partitions-s.CatchingUp, s.Partitions)
 	}
