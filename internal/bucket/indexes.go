@@ -27,6 +27,40 @@ type indexSet struct {
 	dropped []index.ID         // sorted
 	// inUse is live with only the first definition of each name. There are several after concurrent creations.
 	inUse []index.Definition
+	// stages has the stage of each live unique index that is past [index.Building]. enforced lists those that are in use.
+	stages   map[index.ID]index.Stage
+	enforced []index.Definition
+}
+
+// EnforcedIndexes returns the unique indexes that every write must obey. The caller must not modify them.
+func (e Entry) EnforcedIndexes() []index.Definition {
+	if e.indexes == nil {
+		return nil
+	}
+	return e.indexes.enforced
+}
+
+// HasUniqueIndex reports whether the bucket has a unique index, at any stage.
+func (e Entry) HasUniqueIndex() bool {
+	return slices.ContainsFunc(e.Indexes(), func(d index.Definition) bool { return d.Unique })
+}
+
+// StageOf returns the stage of one of the bucket's unique indexes.
+func (e Entry) StageOf(id index.ID) index.Stage {
+	if e.indexes == nil {
+		return index.Building
+	}
+	return e.indexes.stages[id]
+}
+
+// AdvanceIndex raises the stage of a unique index, unless it was dropped.
+func (t Table) AdvanceIndex(d index.Definition, to index.Stage) Table {
+	e, _ := t.Get(d.Bucket)
+	if e.indexes == nil {
+		return t
+	}
+	e.indexes = e.indexes.merge(&indexSet{stages: map[index.ID]index.Stage{d.ID: to}})
+	return t.withEntry(d.Bucket, e)
 }
 
 // Indexes returns the bucket's secondary indexes, sorted by name. The caller must not modify them.
@@ -64,6 +98,8 @@ func (t Table) CreateIndex(d index.Definition) (Table, error) {
 	existing, err := e.FindIndex(d.Name)
 	existing.ID, d.ID = 0, 0
 	switch {
+	case d.Unique && (!e.HasHomes || !t.Has(d.Bucket)):
+		return t, fmt.Errorf("%w: a unique index requires a linearizable bucket; run starling bucket set %s --home", ErrRefused, d.Bucket)
 	case !t.Has(d.Bucket):
 		return t, ErrUnknown
 	case existing == d:
@@ -120,6 +156,16 @@ func (s *indexSet) merge(o *indexSet) *indexSet {
 	})
 	out.live = slices.Compact(out.live)
 	out.inUse = slices.CompactFunc(slices.Clone(out.live), func(a, b index.Definition) bool { return a.Name == b.Name })
+	for _, d := range out.live {
+		if stage := max(s.stages[d.ID], o.stages[d.ID]); stage != index.Building {
+			if out.stages == nil {
+				out.stages = make(map[index.ID]index.Stage)
+			}
+			if out.stages[d.ID] = stage; slices.Contains(out.inUse, d) {
+				out.enforced = append(out.enforced, d)
+			}
+		}
+	}
 	return out
 }
 
@@ -135,17 +181,29 @@ func (s *indexSet) append(dst []byte) []byte {
 	for _, id := range s.dropped {
 		dst = binary.BigEndian.AppendUint64(dst, uint64(id))
 	}
-	return wire.AppendList(dst, s.live, index.Append)
+	return wire.AppendList(dst, s.live, func(dst []byte, d index.Definition) []byte {
+		if dst = index.Append(dst, d); d.Unique {
+			dst = append(dst, byte(s.stages[d.ID]))
+		}
+		return dst
+	})
 }
 
 func readIndexes(rd *wire.Reader) *indexSet {
 	if rd.Err() != nil || rd.Len() == 0 || !rd.Bool() {
 		return nil
 	}
-	var s indexSet
+	s := indexSet{stages: make(map[index.ID]index.Stage)}
 	for n := rd.Uint16(); n > 0 && rd.Err() == nil; n-- {
 		s.dropped = append(s.dropped, index.ID(rd.Uint64()))
 	}
-	s.live = wire.ReadList(rd, index.MinDefinitionBytes, maxEntries, func() index.Definition { return index.Read(rd) })
+	s.live = wire.ReadList(rd, index.MinDefinitionBytes, maxEntries, func() index.Definition {
+		d := index.Read(rd)
+		if d.Unique {
+			s.stages[d.ID] = index.Stage(rd.Byte())
+			rd.RejectIf(s.stages[d.ID] > index.Verified)
+		}
+		return d
+	})
 	return s.merge(new(indexSet)) // sorts the lists
 }

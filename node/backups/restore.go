@@ -101,6 +101,9 @@ func (b *Service) decideFate(l admin.BackupRecord, reapNumber uint64) admin.Rest
 	if b.cfg.Buckets().CheckFeatures(l.Key.Bucket, bucket.MergingRestore) != nil {
 		reapNumber = current + 1 // another cluster may have collected the record's tombstone
 	}
+	if e, _ := b.cfg.Buckets().Get(l.Key.Bucket); e.HasUniqueIndex() {
+		reapNumber = current + 1 // a merge would bypass the home, which checks the index
+	}
 	present, err := b.readLocal(l.Key)
 	if err != nil {
 		return admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}

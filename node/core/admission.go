@@ -208,6 +208,7 @@ func (a *admission) needsReapNumbers() bool {
 // syncReapNumbers lets a joining node learn how many rounds of garbage collection each partition has had.
 // It sends each member the proposed ring layout before it asks for the member's numbers. From then on, the
 // member involves this node in every new round, so the node misses none.
+// It also fetches the buckets again, because the creation of a unique index informs only the nodes that a layout lists.
 // A retry for the same proposal asks only the members that have not replied.
 //
 // Absent members are skipped, because every round that concerns this node also needs a member that is asked.
@@ -224,7 +225,7 @@ func (a *admission) syncReapNumbers(ctx context.Context) error {
 		err = a.runSteps(ctx, id, func(ctx context.Context, id kv.NodeID) (err error) {
 			status, err = a.core.Sync(ctx, id)
 			return err
-		}, a.fetchReapNumbers)
+		}, a.fetchReapNumbers, newBucketAdmin(a.core).SyncWith)
 		return status, err
 	}) {
 		if r.Err == nil {

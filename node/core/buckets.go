@@ -233,6 +233,7 @@ func (b bucketAdmin) updateTable(ctx context.Context, fn func(bucket.Table) (buc
 func (b bucketAdmin) notifyChange() {
 	b.pledges.Wake()
 	b.migrator.Wake()
+	b.uniqueIndexes.Wake()
 }
 
 // Told merges another node's table. A change may give this node records that it has pledged to refuse.

@@ -23,6 +23,7 @@ import (
 	"github.com/starling-kv/starling/internal/diagnostics/background"
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
+	"github.com/starling-kv/starling/internal/index/unique"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/internal/link/setup"
 	"github.com/starling-kv/starling/internal/reap"
@@ -158,6 +159,7 @@ type Core struct {
 	admission      *admission
 	pledges        *keeper.Keeper
 	migrator       *migration.Migrator
+	uniqueIndexes  *unique.Creator
 	replica        *replica.Replica
 	coordinator    *coordinator.Coordinator
 	transport      transport.Transport

@@ -28,15 +28,15 @@ func (c *Core) listIndexes() (all []index.Definition, isKnown bool) {
 	return c.Buckets().Indexes(), true
 }
 
-// CreateIndex implements [admin.Indexes]. It needs no coordination, because a replica does not count for a query until it has
-// built the index.
+// CreateIndex implements [admin.Indexes]. Only a unique index needs coordination, because a replica does not count for a query
+// until it has built the index.
 func (b bucketAdmin) CreateIndex(ctx context.Context, d index.Definition) (unreached []string, err error) {
 	if b.OldestRelease() < release.V09 {
 		return nil, fmt.Errorf("%w: indexes need release %v on every node; finish the upgrade, and start or remove the members that are down",
 			bucket.ErrRefused, release.V09)
 	}
 	if d.Unique {
-		return nil, fmt.Errorf("%w: this build cannot enforce unique indexes; omit unique", bucket.ErrRefused)
+		return b.createUniqueIndex(ctx, d)
 	}
 	return b.updateTable(ctx, func(t bucket.Table) (_ bucket.Table, err error) {
 		switch e, _ := t.Get(d.Bucket); {
@@ -85,7 +85,9 @@ func (b bucketAdmin) DescribeIndexes(ctx context.Context, name string) (schema.I
 		}
 	}
 	for _, d := range e.Indexes() {
-		out.Indexes = append(out.Indexes, combineIndexBuilds(d, nodes))
+		status := combineIndexBuilds(d, nodes)
+		status.Ready = status.Ready && (!d.Unique || e.StageOf(d.ID) == index.Verified)
+		out.Indexes = append(out.Indexes, status)
 	}
 	slices.Sort(out.Unheard)
 	return out, nil

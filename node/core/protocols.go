@@ -8,6 +8,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket/migration"
 	"github.com/starling-kv/starling/internal/bucket/smalln"
 	"github.com/starling-kv/starling/internal/bucket/smalln/tracker"
+	"github.com/starling-kv/starling/internal/index/unique"
 	"github.com/starling-kv/starling/internal/reap/pledge"
 	"github.com/starling-kv/starling/internal/reap/pledge/keeper"
 	"github.com/starling-kv/starling/internal/release"
@@ -61,6 +62,7 @@ func (c *Core) connectProtocols() {
 		DefaultN: c.opts.Defaults.N, OldWrites: c.opts.Repairs.OldWrites, Log: c.world.Log,
 		ReviewReplicas: c.linkSetup.ReviewReplicas,
 	})
+	c.uniqueIndexes = unique.NewCreator(uniqueAdapter{protocolAdapter{c}}, c.world.Log)
 }
 
 // protocolAdapter implements [broadcast.Cluster], [keeper.Node], [tracker.Node] and [migration.Node]. It looks up each part of

@@ -33,5 +33,6 @@ func (c *Core) listWorkers() []background.Worker {
 		{Name: "small_n_checks", Run: c.smallN.RunChecks},
 		{Name: "small_n_sync", Run: c.smallN.NewSyncer().Run},
 		{Name: "link_setup", Run: c.linkSetup.Run},
+		{Name: "unique_indexes", Run: c.uniqueIndexes.Run, Immediate: true},
 	}
 }

@@ -83,6 +83,10 @@ func addBucket(t bucket.Table, b *schema.Bucket, defaultN int) (bucket.Table, er
 		if d, err = admin.ParseIndex(b.Bucket, b.Indexes[i]); err == nil {
 			t, err = t.CreateIndex(d)
 		}
+		if e, _ := t.Get(b.Bucket); err == nil && d.Unique { // the primary lists it only once it is verified
+			d, err = e.FindIndex(d.Name)
+			t = t.AdvanceIndex(d, index.Verified)
+		}
 	}
 	return t, err
 }

@@ -31,13 +31,13 @@ type heldLock struct {
 	weight int64
 }
 
-// heldLocks are the locks of one request: one on its key, and a shared one on the key's group (the keys that
-// can change atomically with it).
+// heldLocks are the locks of one request: one on its key, and one on the key's group (the keys that
+// can change atomically with it). The latter is shared, unless the request claims a value of a unique index.
 type heldLocks struct{ own, group heldLock }
 
 // lock locks the request's key and the key's group, first come first served. It gives up when ctx ends.
 func (hr *homeRequest) lock(ctx context.Context) (heldLocks, error) {
-	return hr.sq.homes.lockWith(hr.key, hr.exclusive, func(l *keyLock, weight int64) bool {
+	return hr.sq.homes.lockWith(hr.key, hr.exclusive, hr.locksGroup, func(l *keyLock, weight int64) bool {
 		if l.Value.TryAcquire(weight) { // try first, because Acquire makes ctx allocate its timer
 			return true
 		}
@@ -49,25 +49,28 @@ func (hr *homeRequest) lock(ctx context.Context) (heldLocks, error) {
 
 // tryLock takes shared locks for a request, if that is possible without waiting.
 func (h *homeState) tryLock(key kv.Key) (s heldLocks, ok bool) {
-	s, err := h.lockWith(key, false, func(l *keyLock, weight int64) bool { return l.Value.TryAcquire(weight) })
+	s, err := h.lockWith(key, false, false, func(l *keyLock, weight int64) bool { return l.Value.TryAcquire(weight) })
 	return s, err == nil
 }
 
-func (h *homeState) lockWith(key kv.Key, exclusive bool, acquire func(*keyLock, int64) bool) (s heldLocks, err error) {
+func (h *homeState) lockWith(key kv.Key, exclusive, locksGroup bool, acquire func(*keyLock, int64) bool) (s heldLocks, err error) {
 	if group, ok := key.Group(); ok && group != key {
-		if s.group, err = h.lockKey(group, 1, acquire); err != nil {
+		if s.group, err = h.lockKey(group, chooseWeight(locksGroup), acquire); err != nil {
 			return heldLocks{}, err
 		}
 	}
-	weight := int64(1)
-	if exclusive {
-		weight = exclusiveWeight
-	}
-	if s.own, err = h.lockKey(key, weight, acquire); err != nil {
+	if s.own, err = h.lockKey(key, chooseWeight(exclusive), acquire); err != nil {
 		h.unlock(s)
 		return heldLocks{}, err
 	}
 	return s, nil
+}
+
+func chooseWeight(exclusive bool) int64 {
+	if exclusive {
+		return exclusiveWeight
+	}
+	return 1
 }
 
 func (h *homeState) lockKey(key kv.Key, weight int64, acquire func(*keyLock, int64) bool) (heldLock, error) {

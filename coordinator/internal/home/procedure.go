@@ -1,6 +1,7 @@
 package home
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -302,7 +303,8 @@ func (sq *Sequencer) runBatch(ctx context.Context, pl quorum.Plan, first *queued
 	defer cancel()
 	all := []*queuedProcedure{first}
 	run := func(hr *homeRequest) error {
-		if len(all) == 1 {
+		// A unique index judges a step by its end state, so one procedure of a batch could see another's duplicate.
+		if len(all) == 1 && len(b.EnforcedIndexes()) == 0 {
 			all = append(all, sq.homes.procedures.takeBatch(first, maxBatch-1)...)
 		}
 		return hr.runProcedures(ctx, all, b)
@@ -434,6 +436,8 @@ func (hr *homeRequest) findStoredReply(q *queuedProcedure, own kv.Record) bool {
 		return q.err != nil
 	case len(kept) == 0:
 		q.err = errReplyLost
+	case bytes.Equal(kept, write.EncodeRefusal(&kv.Error{Code: kv.CodeTaken})):
+		q.err = write.DecodeRefusal(kept)
 	default:
 		q.reply = kept
 	}

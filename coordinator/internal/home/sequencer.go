@@ -74,18 +74,20 @@ const maxTerms = 5
 type homeRequest struct {
 	sq *Sequencer
 
-	pl        quorum.Plan
-	key       kv.Key // the key of the request; it never names a collection item
-	exclusive bool   // the request holds the key's lock exclusively
-	locks     heldLocks
-	arrival   uint64 // position in the order of arrival; simulation tests use it to order requests reproducibly
-	term      *term
-	epoch     uint64 // the number that identifies the leadership term
-	caughtUp  bool   // this node holds every acknowledged change of the key
+	pl         quorum.Plan
+	key        kv.Key // the key of the request; it never names a collection item
+	exclusive  bool   // the request holds the key's lock exclusively
+	locksGroup bool   // the request holds the lock of the key's group exclusively too
+	locks      heldLocks
+	arrival    uint64 // position in the order of arrival; simulation tests use it to order requests reproducibly
+	term       *term
+	epoch      uint64 // the number that identifies the leadership term
+	caughtUp   bool   // this node holds every acknowledged change of the key
 	// seenLog is the key's replicated log as it was before the request read the key. It is nil if the request
 	// has read nothing yet.
 	seenLog *kv.Record
 	expiry  expiryCheck
+	facts   uniqueFacts
 
 	deposed  bool // a replica has refused a write because it knows a newer leader
 	large    bool // the request is a large atomic change: see [homeRequest.markLarge]
@@ -110,6 +112,8 @@ func (sq *Sequencer) runAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, 
 		shared := !hr.exclusive
 		err := hr.runOnce(ctx, do)
 		switch {
+		case errors.Is(err, errNeedsGroupLock) && !hr.locksGroup:
+			hr.exclusive, hr.locksGroup = true, true
 		case errors.Is(err, write.ErrNeedsLock) && shared:
 			hr.exclusive = true
 		case !errors.Is(err, errDeposed) && !errors.Is(err, errTakeOver):
@@ -148,7 +152,7 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 	if err := hr.joinTerm(ctx); err != nil {
 		return err
 	}
-	hr.epoch, hr.seenLog = hr.term.epoch, nil
+	hr.epoch, hr.seenLog, hr.facts = hr.term.epoch, nil, uniqueFacts{}
 	if err := hr.compareLeaves(ctx); err != nil {
 		return message.NotStarted(err)
 	}
@@ -206,6 +210,14 @@ func (hr *homeRequest) noteResume() {
 func (hr *homeRequest) TryLock() bool {
 	hr.exclusive = hr.exclusive || hr.locks.own.tryUpgrade() && hr.sq.homes.findTerm(hr.pl.Partition, hr.epoch) != nil
 	return hr.exclusive
+}
+
+// tryLockGroup is [homeRequest.TryLock] for the key and its whole group.
+func (hr *homeRequest) tryLockGroup() bool {
+	if !hr.locksGroup && hr.TryLock() {
+		hr.locksGroup = hr.key == hr.key.Log() || hr.locks.group.tryUpgrade() && hr.sq.homes.findTerm(hr.pl.Partition, hr.epoch) != nil
+	}
+	return hr.locksGroup
 }
 
 // prepareKey brings this node's copy of a key up to date, by merging in the records of a quorum. If the key's

@@ -273,7 +273,7 @@ func (t *homeTxn) storeAtHome(ctx context.Context, p message.Put, changes []writ
 	if errors.Is(err, message.ErrChanged) { // the key is locked, so this can only mean that it expired while the script ran
 		return errDeposed // this error makes runAsHome run the batch's scripts again
 	}
-	return err
+	return t.recordTaken(ctx, err)
 }
 
 // confirmUnchanged finishes a batch of scripts that left the data unchanged. Usually it only checks that this

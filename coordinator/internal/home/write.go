@@ -69,12 +69,12 @@ func (hr *homeRequest) applyWrite(ctx context.Context, in write.Step) (done mess
 		}
 		hr.markLarge()
 	}
-	rep, err := hr.sq.writer.StartStep(ctx, hr.pl, in)
+	rep, err := hr.startCheckedStep(ctx, &in)
 	if errors.Is(err, write.ErrReceipts) {
 		if err := hr.checkReceipts(ctx, &in); err != nil {
 			return done, err
 		}
-		rep, err = hr.sq.writer.StartStep(ctx, hr.pl, in)
+		rep, err = hr.startCheckedStep(ctx, &in)
 	}
 	if message.IsRefusal(err) {
 		return done, hr.recordRefusal(ctx, in, err)

@@ -35,6 +35,9 @@ type Match struct {
 	value index.Value
 }
 
+// Value returns the row's indexed value.
+func (m *Match) Value() index.Value { return m.value }
+
 // IsShownBy reports whether a read of the row's key, with the data of its values, confirms the row.
 func (m *Match) IsShownBy(got *read.GetResult) bool {
 	return slices.ContainsFunc(got.Values, func(v read.Value) bool { return m.index.Matches(v.Data, m.value) })

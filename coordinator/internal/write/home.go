@@ -34,6 +34,8 @@ type Home interface {
 	// CheckPrecondition returns an error if the precondition of a write does not hold for the key with the
 	// given record.
 	CheckPrecondition(in *Step, own kv.Record) error
+	// CheckUnique returns an error unless the unique indexes of the bucket allow hw.Changes. stored holds the records of hw.Slots.
+	CheckUnique(hw *HomeWrite, stored []kv.Record) error
 	// CheckDisks returns an error if full disks keep the key from growing.
 	CheckDisks() error
 	// HoldsLock reports whether the request has locked the key exclusively.
@@ -142,7 +144,7 @@ func EncodeRefusal(e *kv.Error) []byte {
 		return nil
 	case e.Code == kv.CodePrecondition:
 		return []byte(refusalReply)
-	case e.Code == kv.CodeWrongKind, e.Code == kv.CodeNotFound, e.Code == kv.CodeNotNumber:
+	case e.Code == kv.CodeWrongKind, e.Code == kv.CodeNotFound, e.Code == kv.CodeNotNumber, e.Code == kv.CodeTaken:
 		return append([]byte(refusalReply), e.Code...)
 	}
 	return nil
@@ -272,7 +274,7 @@ func (hw *HomeWrite) repeatReply(at message.SlotState, base []kv.Record) (again 
 	if found < 0 {
 		return false, err
 	}
-	if err := decodeRefusal(kept); err != nil {
+	if err := DecodeRefusal(kept); err != nil {
 		return true, err
 	}
 	next := make([]mutatedRecord, len(base))

@@ -70,8 +70,8 @@ func mayHaveMetOldHome(pool *fanout.Pool, t *kv.Ticket) bool {
 	return pool.OldestRelease() < release.V09 || pool.Clock.Day().Sub(t.ID.Issued()) > 2*pool.Defaults.Timeout
 }
 
-// decodeRefusal returns the error that a reply from [EncodeRefusal] stands for, and nil for any other reply.
-func decodeRefusal(reply []byte) error {
+// DecodeRefusal returns the error that a reply from [EncodeRefusal] stands for, and nil for any other reply.
+func DecodeRefusal(reply []byte) error {
 	code, isRefusal := bytes.CutPrefix(reply, []byte(refusalReply))
 	if !isRefusal {
 		return nil
@@ -87,7 +87,7 @@ func (hw *HomeWrite) applyPutOnce(at message.SlotState) (Assignment, error) {
 	}
 	byID, _ := own.Answered(in.WriteID)
 	reply, err := in.findTicket(hw.wr.pool, &own)
-	if err := cmp.Or(decodeRefusal(byID), decodeRefusal(reply), err); err != nil {
+	if err := cmp.Or(DecodeRefusal(byID), DecodeRefusal(reply), err); err != nil {
 		return Assignment{}, err
 	}
 	if reply == nil {

@@ -130,10 +130,14 @@ func (hw *HomeWrite) AssignStep(at message.SlotState) error {
 	if err := hw.findRemainderAtHome(at.Records[0]); err != nil {
 		return err
 	}
+	assign := (*HomeWrite).assignPutAtHome
 	if len(hw.Step.Ops) > 0 {
-		return hw.assignMutationAtHome(at)
+		assign = (*HomeWrite).assignMutationAtHome
 	}
-	return hw.assignPutAtHome(at)
+	if err := assign(hw, at); err != nil {
+		return err
+	}
+	return hw.Step.Home.CheckUnique(hw, at.Records)
 }
 
 // assignPutAtHome applies a put or a delete, and gives the record the home's next version.

@@ -115,6 +115,7 @@ var highInternal = []layer{
 	{path: "internal/backup/cluster", rank: 135},
 	{path: "internal/backup/rewind", rank: 135},
 	{path: "internal/bucket/migration", rank: 135},
+	{path: "internal/index/unique", rank: 135},
 	{path: "internal/bucket/smalln/tracker", rank: 135},
 	{path: "internal/reap/pledge/keeper", rank: 135},
 	{path: "internal/diagnostics/doctor", rank: 135, pure: true},

@@ -290,5 +290,5 @@ func isClusterError(err error) bool {
 
 // RequestErrorCodes are the error codes that blame the command rather than the cluster.
 var RequestErrorCodes = []kv.Code{
-	kv.CodeBadRequest, kv.CodePrecondition, kv.CodeTooLarge, kv.CodeNotNumber, kv.CodeNotFound, kv.CodeWrongKind,
+	kv.CodeBadRequest, kv.CodePrecondition, kv.CodeTooLarge, kv.CodeNotNumber, kv.CodeNotFound, kv.CodeWrongKind, kv.CodeTaken,
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/base/bytesize"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/index"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
@@ -113,7 +114,9 @@ func (s *Service) describeBucket(name string, e bucket.Entry) schema.Bucket {
 		out.Quota = schema.NumberOrString(strconv.FormatUint(e.Quota, 10))
 	}
 	for _, d := range e.Indexes() {
-		out.Indexes = append(out.Indexes, DescribeIndex(d))
+		if !d.Unique || e.StageOf(d.ID) == index.Verified { // a standby relies on the uniqueness of the indexes in a backup
+			out.Indexes = append(out.Indexes, DescribeIndex(d))
+		}
 	}
 	if e.HasHomes {
 		out.Home = &e.HasHomes

@@ -413,7 +413,10 @@ paths:
       operationId: createIndex
       tags: [buckets]
       summary: Create a secondary index
-      description: The nodes build it in the background. The same definition again succeeds, and another one gets 409.
+      description: >-
+        The nodes build it in the background. The same definition again succeeds, and another one gets 409. A unique index is reported
+        as created only once it is known to have no duplicates. Until then the request gets 503, and must be repeated. Duplicates get 409
+        with the code `taken`, and the index is dropped.
       role: admin
       requestBody: {json: IndexDefinition}
       responses: {"200": {description: The index exists., json: IndexChange}}

@@ -33,3 +33,31 @@ func TestIndexCommands(t *testing.T) {
 	c.previewAndRestore("--bucket=users", "--into=restored")
 	expectIndex(c.run("index", "list", "restored"))
 }
+
+func TestUniqueIndexInCopiesAndRestores(t *testing.T) {
+	t.Parallel()
+	c := startBackupCluster(t, node.RepairOptions{})
+	const ann, refused = `{"email": "ann"}`, "unique index email forbids"
+	for _, name := range []string{"app~tag", "copy~tag", "twins~tag"} {
+		c.run("bucket", "set", name, "--home", "--policy=lww")
+	}
+	c.run("put", "app~tag/{a}ann", ann)
+	c.run("index", "create", "app~tag", "email", "--json=/email", "--unique")
+	c.run("bucket", "copy", "app~tag", "copy~tag")
+	expectOutcome(t, c.try("put", "copy~tag/{a}bob", ann), 1, refused)
+	c.run("put", "twins~tag/{a}bob", ann)
+	expectOutcome(t, c.try("bucket", "copy", "twins~tag", "copy~tag"), 1, refused)
+	expectOutcome(t, c.try("bucket", "copy", "app~tag", "twins~tag"), 1, `"{a}ann" and "{a}bob"`)
+
+	c.createBackup()
+	c.run("delete", "app~tag/{a}ann")
+	c.run("put", "app~tag/{a}bob", ann)
+	expectOutcome(t, c.try("backup", "restore", c.repository, "--bucket=app~tag", "--deleted"), 1, refused)
+	c.previewAndRestore("--bucket=app~tag", "--into=restored~tag")
+	expectOutcome(t, c.try("put", "restored~tag/{a}bob", ann), 1, refused)
+
+	fresh := startBackupCluster(t, node.RepairOptions{})
+	fresh.run("backup", "restore", c.repository)
+	expectOutcome(t, fresh.try("put", "app~tag/{a}bob", ann), 1, refused)
+	fresh.run("backup", "restore", c.repository)
+}

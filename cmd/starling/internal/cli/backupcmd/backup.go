@@ -356,6 +356,11 @@ func (c *backupRestoreCmd) restore(
 	default:
 		target.AnnounceRestore(ctx, schema.RestoreHeader{Finished: true})
 	}
+	if len(got.Failed) == 0 { // otherwise the next restore must still merge records
+		if err := target.restoreUniqueIndexes(ctx, options.Only.Bucket, created, env.Stderr); err != nil {
+			return out, err
+		}
+	}
 	return RestoreResult{
 		RestoreResult: got, ID: options.ID, DryRun: c.DryRun, Created: created, Tokens: tokens, Gaps: gaps, Older: recordNames(got.Older),
 		Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed), Skipped: target.listSkipped(),

@@ -68,7 +68,7 @@ func (s *Cluster) restoreBuckets(ctx context.Context, selected string, notes io.
 		if err := s.createBucket(ctx, missing[name], notes); err != nil {
 			return nil, fmt.Errorf("restore the properties of bucket %s: %w", name, err)
 		}
-		createIndexes(ctx, s.Client, name, missing[name].Indexes, notes)
+		_ = createIndexes(ctx, s.Client, schema.Bucket{Bucket: name}, selectIndexes(missing[name], false), notes) // only a unique one can fail
 	}
 	return created, nil
 }

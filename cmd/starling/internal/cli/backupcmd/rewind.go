@@ -269,6 +269,9 @@ func (r *rewinder) acceptPlan(ctx context.Context, plan *rewind.Plan) error {
 	r.cluster.SetRestoreSource(r.options.Past, true)
 	r.cluster.DryRun = r.flags.DryRun
 	created, err := r.cluster.restoreBuckets(ctx, r.options.Only.Bucket, r.env.Stderr)
+	if err == nil { // a rewind writes through the homes, so these need not wait for the keys
+		err = r.cluster.restoreUniqueIndexes(ctx, r.options.Only.Bucket, created, r.env.Stderr)
+	}
 	if r.out.Created = append(r.out.Created, created...); err == nil && (r.flags.DryRun || plan.Expected.Total() == 0) {
 		return errNothingToWrite
 	}
