@@ -120,6 +120,11 @@ bin/starling-0.8:
 bench: ## run the benchmarks that match BENCH (.), COUNT (1) times
 	@$(GO) test -run='^$$' -bench='$(BENCH)' -benchmem -count=$(COUNT) ./...
 
+.PHONY: bench-indexes
+bench-indexes: DOCUMENTS = 300000
+bench-indexes: ## measure what secondary indexes cost, with DOCUMENTS (300000) on five nodes; ARGS=-indexes.home makes them linearizable
+	$(GO) test ./bench/indexes -count=1 -timeout=2h -run=TestFigures -v -args -indexes.documents=$(DOCUMENTS) $(ARGS)
+
 .PHONY: healing
 healing: KEYS = 1000000
 healing: ## measure what repairs cost, with KEYS (1000000) on three nodes

@@ -85,6 +85,16 @@ func TestBucketTableResumesOnlyOpenMigrations(t *testing.T) {
 	}
 }
 
+// All nodes build the table by themselves, so they must arrive at the same ID for an index.
+func TestBucketTableHasIndexes(t *testing.T) {
+	catalog := backup.Catalog{Buckets: []json.RawMessage{[]byte(`{"bucket":"users","indexes":[{"name":"age","json":"/age","type":"number"}]}`)}}
+	table, err := buildBucketTable(catalog, 3)
+	other, _ := buildBucketTable(catalog, 3)
+	if all := table.Indexes(); err != nil || len(all) != 1 || all[0].Pointer != "/age" || table.Digest() != other.Digest() {
+		t.Errorf("got %+v, %v", all, err)
+	}
+}
+
 func FuzzBuildBucketTable(f *testing.F) {
 	f.Add([]byte(migratingBucket))
 	f.Fuzz(func(_ *testing.T, document []byte) {

@@ -70,7 +70,7 @@ func bugs() []plantedBug {
 		watchBugs(), outageBugs(), estimateBugs(), stepBugs(), commandOrderBugs(), renewalBugs(), resizeBugs(), releaseBugs(), regionBugs(),
 		pledgeBugs(), unconfirmedExpiryBugs(), remainderBugs(), collectionRaceBugs(), scheduleBugs(),
 		smallNBugs(), segmentBugs(), restorePointBugs(), repositoryBugs(), standbyBugs(), linkBugs(), undoBugs(),
-		valueTTLBugs(),
+		valueTTLBugs(), queryBugs(),
 		broadcastBugs(), trimBugs(), budgetBugs(),
 	)
 }

@@ -59,6 +59,7 @@ const (
 	SaltDevices
 	SaltContended
 	SaltDisasters
+	SaltQueries
 )
 
 // Mix hashes its arguments to 64 bits by chaining SplitMix64 (Steele et al., 2014).
