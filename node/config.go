@@ -121,8 +121,8 @@ type Config struct {
 	// RecordCache is the size in bytes of the cache of recently used records, which lies outside the Go heap.
 	// It must be at least 32 MiB, or 0 for no cache.
 	RecordCache int
-	// HeapLimit is how many bytes of the Go heap the node may use. The node does not enforce it, but sizes the
-	// store's buffers, filters and indexes by it. Zero selects the smallest buffers.
+	// HeapLimit is how many bytes of the Go heap the node may use. The node sizes the store's buffers, filters and indexes by it,
+	// and refuses requests that need more than half of it. Zero selects the smallest buffers, and refuses nothing.
 	HeapLimit int64
 	// Compacting, if not nil, is called when the storage engine starts a compaction or flushes a memtable. The function
 	// that it returns is called when that work ends.

@@ -361,7 +361,7 @@ func (n *Node) startServers() (err error) {
 		Defaults: n.cfg.Defaults, Reach: n.dialAdminByName, LinkSetup: n.LinkSetup(), ServeLink: n.ServeLink,
 		StandbyRoutes: n.standby.Routes(),
 		Keyring:       n.tokenKeyring, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.tlsPort,
-		Limits:  api.Limits{ValueBytes: n.cfg.MaxValue, Connections: n.cfg.MaxConnections},
+		Limits: api.Limits{ValueBytes: n.cfg.MaxValue, Connections: n.cfg.MaxConnections}, HeapBytes: int(n.cfg.HeapLimit),
 		Timeout: n.cfg.Defaults.Timeout, SchedulerLag: n.lag.averageLag, LongestRoundTrip: n.LongestRoundTrip,
 		Budget: n.budget, SlowLog: &n.slowLog, HotKeys: &n.hotKeys, LogLevel: n.cfg.LogLevel, Tracer: n.Tracer(),
 	})

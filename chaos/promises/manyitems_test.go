@@ -62,12 +62,12 @@ func listBulkRequests() (all []bulkRequest) {
 	// Many items in the reply.
 	add(1, "SMEMBERS set", "HGETALL hash", "HKEYS hash", "HVALS hash", "ZRANGE zset 0 -1 WITHSCORES", "ZREVRANGE zset 0 -1",
 		"ZRANGEBYSCORE zset -inf +inf", "ZREVRANGEBYSCORE zset +inf -inf", "ZRANGEBYLEX zset - +", "ZREVRANGEBYLEX zset + -", "LRANGE list 0 -1",
-		"LPOS list v COUNT 0", "SUNION set set2", "SINTER set set2", "SDIFF set set2", "ZUNION 2 zset2 set2", "ZINTER 2 zset zset2",
+		"LPOS list v COUNT 0", "SUNION set2 set2", "SINTER set set2", "SDIFF set2 set", "ZUNION 2 zset2 set2", "ZINTER 2 zset zset2",
 		"ZDIFF 2 zset2 zset", "SORT_RO set2", "DUMP hash2", "XRANGE stream2 - +", "XREVRANGE stream2 + -", "XREAD STREAMS stream2 0",
 		"XREADGROUP GROUP g c STREAMS stream2 >", "XPENDING stream2 g - + 1000000", "XAUTOCLAIM stream2 g d 0 0 COUNT 1000000", "KEYS k*",
 		"SCAN 0 COUNT 1000000", "SSCAN set 0 COUNT 1000000", "HSCAN hash 0 COUNT 1000000", "ZSCAN zset 0 COUNT 1000000")
 	add(250_000, "SRANDMEMBER set -$N", "HRANDFIELD hash -$N WITHVALUES", "ZRANDMEMBER zset -$N WITHSCORES")
-	add(0, "SUNION set set set", "SINTER set set", "ZUNION 1 zset", "ZINTER 2 zset set", "ZDIFF 1 zset", "SORT_RO set", "SORT_RO list ALPHA",
+	add(0, "SUNION set set2", "SDIFF set set2", "SINTER set set", "ZUNION 1 zset", "ZINTER 2 zset set", "ZDIFF 1 zset", "SORT_RO set", "SORT_RO list ALPHA",
 		"SORT set BY k* GET k*", "DUMP hash", "DUMP stream", "XRANGE stream - +", "XINFO STREAM stream FULL COUNT 0",
 		"XREADGROUP GROUP g c STREAMS stream >", "MULTI ; SMEMBERS set ; HGETALL hash ; EXEC", "EVAL return_redis.call('hgetall',KEYS[1]) 1 hash")
 	// Many stored items to copy or remove.
@@ -77,9 +77,11 @@ func listBulkRequests() (all []bulkRequest) {
 		"ZINTERSTORE @ 1 zset", "ZDIFFSTORE @ 1 zset", "ZRANGESTORE @ zset 0 -1", "SORT set STORE @")
 	add(1000, `POST /batch {"requests":[<{"put":"b/%","value":"v"},>{"get":"b/k"}]}`, `POST /set/$B/@ {"add":[<"%",>"a"]}`,
 		`POST /hash/$B/@ {"set":{<"%":"v",>"a":"v"}}`, `POST /zset/$B/@ {"add":{<"%":1,>"a":1}}`,
-		`POST /batch {"atomic":true,"requests":[<{"put":"$B/@%","value":"v"},>{"get":"$B/k"}]}`,
+		`POST /batch {"atomic":true,"requests":[<{"put":"$B/@%","value":"v"},>{"delete":"$B/k"}]}`,
 		`POST /import/$B {"key":"@","type":"set","members":[<"%",>"a"]}`, "GET /kv/$B?include=values&limit=$N", "GET /set/$B/set?limit=$N",
 		"GET /hash/$B/hash?limit=$N", "GET /zset/$B/zset?by=score&limit=$N")
+	add(100_000, `POST /import/$B?non_atomic=true {"key":"@","type":"set","members":[<"%",>"a"]}`,
+		`POST /import/$B?non_atomic=true {"key":"@","type":"list","list":{"elements":[<"%",>"a"]}}`)
 	add(1, "GET /export/$B?key=hash&type=hash", "GET /export/$B", "GET /watch/$B?prefix=k&wait=1ms")
 	add(50_000, "SREM set <%>", "SPOP set $N", "HDEL hash <%>", "ZREM zset <%>", "ZPOPMIN zset $N", "ZPOPMAX zset $N",
 		"ZMPOP 1 zset MIN COUNT $N", "ZREMRANGEBYRANK zset 1 $N", "LPOP list $N", "XTRIM stream MINID $N")
@@ -116,7 +118,7 @@ func (r *bulkRun) expand(text string, first, end int) string {
 }
 
 // refusal matches the errors that say which limit a request exceeds.
-var refusal = regexp.MustCompile(`^(400|413) |memory|limit|at most|more than|too (many|large)|invalid multibulk`)
+var refusal = regexp.MustCompile(`^(400|413) |memory|limit|nothing was written|at most|more than|too (many|large)|invalid multibulk`)
 
 // send sends an expanded request. It returns the reason if the node has refused it. Any other error fails the test.
 func (r *bulkRun) send(request string) (reason string) {

@@ -280,7 +280,7 @@ func (l *Line) checkGroup() error {
 
 // ItemOps returns the operations that write the items in a line of a set, hash or sorted set.
 func (l *Line) ItemOps() ([]kv.Op, error) {
-	var ops []kv.Op
+	ops := slices.Grow([]kv.Op(nil), len(l.Members)+len(l.Fields)+len(l.Scores))
 	add := func(kind kv.ItemKind, name, value string) {
 		ops = append(ops, kv.Op{Verb: kv.VerbSet, Value: []byte(value)}.Named(kind, name))
 	}

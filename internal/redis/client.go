@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"os"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -246,6 +247,7 @@ func (c *client) parseCommands() error {
 		a := parsedCommand{err: c.parser.Rejection}
 		if a.err == nil {
 			first := len(c.argBuffer)
+			c.argBuffer = slices.Grow(c.argBuffer, len(c.parser.Spans))
 			for _, at := range c.parser.Spans {
 				c.argBuffer = append(c.argBuffer, c.buf[at.From:at.To:at.To])
 			}

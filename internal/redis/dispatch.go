@@ -200,7 +200,9 @@ func (c *call) groupHomeKey(names [][]byte) (kv.Key, error) {
 
 // keyNames returns the arguments that are keys.
 func (c *call) keyNames(cmd *command.Spec) (names [][]byte) {
-	for _, at := range cmd.Keys.Positions(c.Args) {
+	positions := cmd.Keys.Positions(c.Args)
+	names = slices.Grow(names, len(positions))
+	for _, at := range positions {
 		names = append(names, c.Args[at])
 	}
 	return names

@@ -57,6 +57,7 @@ type Options struct {
 	Buckets    admin.Buckets
 	Access     admin.Access
 	Overview   admin.Overview
+	HeapBytes  int // see [transfer.Service.HeapBytes]
 	// BulkKV serves exports, which work page by page. By default it is KV.
 	BulkKV data.KV
 	// Groups serves the reads that arrive together on a shared connection. By default, each goes to KV.
@@ -184,6 +185,7 @@ func New(o Options) (*Server, error) {
 	}
 	transferService := &transfer.Service{
 		Server: server, KV: cmp.Or(o.BulkKV, o.KV), Queues: o.Queues, Clock: o.Clock, Buckets: o.Buckets.Table, Keys: o.Keys,
+		HeapBytes: o.HeapBytes,
 	}
 	routes := slices.Concat(dataService.Routes(), transferService.Routes(), adminService.Routes(), o.ServeLink.Routes(), openapi.Routes())
 	s := &Server{server: server, routes: append(routes, o.StandbyRoutes...)}

@@ -172,6 +172,13 @@ func handleSMove(c *command.Call) error {
 	return err
 }
 
+// maxStoredItems is more than one commit can hold. A larger result is refused before its operations take memory.
+const maxStoredItems = 300_000
+
+var errResultTooLarge = &kv.Error{
+	Code: kv.CodeTooLarge, Outcome: kv.NotApplied, Message: "the result is too large to be stored by one command: store it in parts",
+}
+
 // setStoreHandler returns the handler of SDIFFSTORE, SINTERSTORE or SUNIONSTORE.
 func setStoreHandler(combine func([][]string) []string, findBase baseFinder) func(*command.Call) error {
 	return func(c *command.Call) error {
@@ -179,8 +186,12 @@ func setStoreHandler(combine func([][]string) []string, findBase baseFinder) fun
 		if err != nil {
 			return err
 		}
-		var ops []coordinator.Op
-		for _, name := range combine(sets) {
+		names := combine(sets)
+		if len(names) > maxStoredItems {
+			return errResultTooLarge
+		}
+		ops := make([]coordinator.Op, 0, len(names))
+		for _, name := range names {
 			ops = append(ops, addMemberOp(name))
 		}
 		c.WriteInt(int64(len(ops)))
@@ -190,6 +201,9 @@ func setStoreHandler(combine func([][]string) []string, findBase baseFinder) fun
 
 // storeScores replaces a key with a sorted set, and replies with the number of members.
 func storeScores(c *command.Call, into kv.Key, scores map[string]float64) error {
+	if len(scores) > maxStoredItems {
+		return errResultTooLarge
+	}
 	ops := make([]coordinator.Op, 0, len(scores))
 	for name, score := range scores {
 		ops = append(ops, setScoreOp(name, score))

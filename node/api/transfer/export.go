@@ -45,6 +45,8 @@ type Service struct {
 	Clock   *kv.Clock
 	Buckets func() bucket.Table
 	Keys    wholekey.Writer
+	// HeapBytes is the heap limit of the process, of which an import may use half. Zero means no limit.
+	HeapBytes int
 }
 
 // Routes returns the routes that the service handles, with the role that each method requires.

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"strconv"
 	"time"
@@ -112,14 +113,55 @@ func countLines(body []byte) (count int) {
 	return count
 }
 
+const (
+	// minImportBytes is the memory that an import may use on any node. It is enough for the requests of starling import.
+	minImportBytes = 112 << 20
+	// These are the bytes of memory for a JSON element while its line is parsed, and for an item or an element of a list until
+	// it is written.
+	parsedElementBytes = 256
+	itemBytes          = 800
+	listElementBytes   = 64
+)
+
+var errTooManyItems = &kv.Error{
+	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
+	Message: "the request has more items than the node has memory for: split the key into parts and send several requests, " +
+		"or raise memory-limit",
+}
+
+func countItems(l *exportfile.Line) int { return len(l.Members) + len(l.Fields) + len(l.Scores) }
+
+// estimateMemory returns the bytes that a line needs until it is written, apart from its text.
+func estimateMemory(l *exportfile.Line) int {
+	switch {
+	case l.List != nil:
+		return listElementBytes * len(l.List.Elements)
+	case l.Stream != nil:
+		return parsedElementBytes * len(l.Stream.Entries)
+	case l.Group != nil:
+		return parsedElementBytes * len(l.Group.Pending)
+	}
+	return itemBytes * countItems(l)
+}
+
 // parseLines validates the lines of a request, and groups them by key.
 func (im *importer) parseLines(body []byte, number int) (map[jsontext.Text][]numberedLine, error) {
 	byKey := map[jsontext.Text][]numberedLine{}
+	memory := math.MaxInt
+	if im.HeapBytes > 0 {
+		memory = max(im.HeapBytes/2, minImportBytes)
+	}
 	for text := range bytes.Lines(body) {
 		if text = bytes.TrimSpace(text); len(text) > 0 {
+			if jsontext.HasManyElements(text, memory/parsedElementBytes+1) {
+				return nil, addSubject(fmt.Sprintf("line %d", number), errTooManyItems)
+			}
 			line, err := im.parseLine(text)
 			if err != nil {
 				return nil, addSubject(fmt.Sprintf("line %d", number), err)
+			}
+			if memory -= estimateMemory(line); memory < 0 {
+				return nil, addSubject(fmt.Sprintf("line %d", number), errTooManyItems)
 			}
 			if line.Part > 0 && byKey[line.Key] == nil && !im.allowsParts { // the key's earlier parts were in another request
 				return nil, addSubject(fmt.Sprintf("line %d", number), wholekey.ErrNeedsParts)
@@ -223,8 +265,7 @@ func (im *importer) importKeys(ctx context.Context, byKey map[jsontext.Text][]nu
 func estimateLoad(lines []numberedLine) int {
 	records, size := 0, 0
 	for _, l := range lines {
-		items, _ := l.ItemOps() // ParseLine has checked the items
-		records, size = records+len(l.Values)+len(items), size+l.size
+		records, size = records+len(l.Values)+countItems(l.Line), size+l.size
 	}
 	return wholekey.EstimateLoad(string(lines[0].Key), records, size)
 }

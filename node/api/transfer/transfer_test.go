@@ -3,6 +3,7 @@ package transfer
 import (
 	"context"
 	"errors"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -44,6 +45,34 @@ func TestImportRefusesBeforeWriting(t *testing.T) {
 	half := exportfile.Value{Data: new(exportfile.Data(make([]byte, coordinator.ObjectBytes/2+1)))}
 	if err := im.checkSiblings([]exportfile.Value{half, half}); err == nil || !strings.Contains(err.Error(), "in total") {
 		t.Errorf("siblings that are too large together: %v", err)
+	}
+}
+
+func TestImportStaysWithinMemory(t *testing.T) {
+	server, err := httpd.New(httpd.Config{Registry: prometheus.NewRegistry(), Log: zap.NewNop()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	im := &importer{Service: &Service{Server: server, Clock: kv.NewClock(time.Now), HeapBytes: 1}}
+	im.bucket.HasHomes = true
+	var members strings.Builder
+	for i := range 999 {
+		members.WriteString(`"` + strconv.Itoa(i) + `",`)
+	}
+	set := `{"key":"k","type":"set","members":[` + members.String() + `"a"]}` + "\n"
+	for name, c := range map[string]struct {
+		body string
+		fits bool
+	}{
+		"the largest request of starling import": {strings.Repeat(set, 120), true},
+		"many lines":                             {strings.Repeat(set, 150), false},
+		"one long line":                          {`{"key":"k","type":"set","members":[` + strings.Repeat(`"a",`, 1<<20) + `"a"]}`, false},
+		"commas in a value":                      {`{"key":"k","type":"value","values":[{"data":"` + strings.Repeat(",", 1<<20) + `"}]}`, true},
+	} {
+		_, err := im.parseLines([]byte(c.body), 1)
+		if isRefused := err != nil && strings.Contains(err.Error(), "memory-limit"); c.fits && err != nil || !c.fits && !isRefused {
+			t.Errorf("%s: %v", name, err)
+		}
 	}
 }
 
