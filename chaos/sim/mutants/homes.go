@@ -16,8 +16,8 @@ func groupLogBugs() []plantedBug {
 			name: "the log is trimmed in the round that applies", breaks: "a committed change is on a quorum",
 			pkg: coordinator, test: "TestAppliedWritesStayListed",
 			file: "coordinator/internal/home/groupround.go",
-			old:  "		return replaced\n",
-			new:  "		return replaced || true\n",
+			old:  "return r.hasAdded(w.Key) }",
+			new:  "return true }",
 		},
 		{
 			name: "a backup reads outside its snapshot", breaks: "a backup shows each group as it was at one moment",
