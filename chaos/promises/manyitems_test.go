@@ -34,9 +34,9 @@ type bulkRequest struct {
 
 // The collections set, hash, zset, list and stream have largeItems, which a read can just return. Those whose names end in 2 have
 // mediumItems, which a write can just copy.
-const largeItems, mediumItems, manyKeys = 400_000, 60_000, 20_000
+const largeItems, mediumItems, manyKeys = 400_000, 40_000, 20_000
 
-var bulkCounts = []int{1_000_000, 500_000, 250_000, 100_000, 60_000, 50_000, 30_000, 20_000, 10_000, 1000}
+var bulkCounts = []int{1_000_000, 500_000, 250_000, 100_000, 48_000, 40_000, 30_000, 20_000, 10_000, 1000}
 
 func listBulkRequests() (all []bulkRequest) {
 	add := func(served int, texts ...string) {
@@ -83,7 +83,7 @@ func listBulkRequests() (all []bulkRequest) {
 	add(100_000, `POST /import/$B?non_atomic=true {"key":"@","type":"set","members":[<"%",>"a"]}`,
 		`POST /import/$B?non_atomic=true {"key":"@","type":"list","list":{"elements":[<"%",>"a"]}}`)
 	add(1, "GET /export/$B?key=hash&type=hash", "GET /export/$B", "GET /watch/$B?prefix=k&wait=1ms")
-	add(50_000, "SREM set <%>", "SPOP set $N", "HDEL hash <%>", "ZREM zset <%>", "ZPOPMIN zset $N", "ZPOPMAX zset $N",
+	add(mediumItems, "SREM set <%>", "SPOP set $N", "HDEL hash <%>", "ZREM zset <%>", "ZPOPMIN zset $N", "ZPOPMAX zset $N",
 		"ZMPOP 1 zset MIN COUNT $N", "ZREMRANGEBYRANK zset 1 $N", "LPOP list $N", "XTRIM stream MINID $N")
 	add(1, "ZREMRANGEBYSCORE zset2 1 2", "LREM list 0 v", "XGROUP DESTROY stream2 g", "DELETE /hash/$B/hash", "DEL set")
 	add(0, "FLUSHDB")

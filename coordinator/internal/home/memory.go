@@ -23,7 +23,7 @@ import (
 
 const (
 	// unbudgetedBytes is what a batch of procedures may use without the budget. It covers a change of [message.MaxOps] small items.
-	unbudgetedBytes = 2 << 20
+	unbudgetedBytes = 3 << 20
 	// claimIncrement is the least memory that a batch takes from the budget at a time.
 	claimIncrement = 1 << 20
 	// claimGrowth is how many times as much memory a batch waits for as it needed when it had to stop.
@@ -31,9 +31,9 @@ const (
 	// maxMemoryWait leaves a batch time to run before its sender gives up.
 	maxMemoryWait = message.MaxTimeout / 2
 
-	// A commit holds commitRecordBytes for each record, and commitCopies copies of each name and value. TestManyItems in chaos/promises
-	// checks these estimates.
-	commitRecordBytes = 1750
+	// A commit holds commitRecordBytes for each record, of which a quarter is for the stored one that it may replace. It also holds
+	// commitCopies copies of each name and value. TestManyItems in chaos/promises checks these estimates.
+	commitRecordBytes = 2300
 	commitCopies      = 5
 	// unverifiedKeyBytes is the memory of an [unverifiedKey].
 	unverifiedKeyBytes = 1500
