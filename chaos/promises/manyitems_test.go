@@ -67,7 +67,8 @@ func listBulkRequests() (all []bulkRequest) {
 		"XREADGROUP GROUP g c STREAMS stream2 >", "XPENDING stream2 g - + 1000000", "XAUTOCLAIM stream2 g d 0 0 COUNT 1000000", "KEYS k*",
 		"SCAN 0 COUNT 1000000", "SSCAN set 0 COUNT 1000000", "HSCAN hash 0 COUNT 1000000", "ZSCAN zset 0 COUNT 1000000")
 	add(250_000, "SRANDMEMBER set -$N", "HRANDFIELD hash -$N WITHVALUES", "ZRANDMEMBER zset -$N WITHSCORES")
-	add(0, "SUNION set set2", "SDIFF set set2", "SINTER set set", "ZUNION 1 zset", "ZINTER 2 zset set", "ZDIFF 1 zset", "SORT_RO set", "SORT_RO list ALPHA",
+	add(0, "SUNION set set2", "SDIFF set set2", "SINTER set set", "ZUNION 1 zset", "ZINTER 2 zset set", "ZDIFF 1 zset",
+		"SORT_RO set", "SORT_RO list ALPHA",
 		"SORT set BY k* GET k*", "DUMP hash", "DUMP stream", "XRANGE stream - +", "XINFO STREAM stream FULL COUNT 0",
 		"XREADGROUP GROUP g c STREAMS stream >", "MULTI ; SMEMBERS set ; HGETALL hash ; EXEC", "EVAL return_redis.call('hgetall',KEYS[1]) 1 hash")
 	// Many stored items to copy or remove.

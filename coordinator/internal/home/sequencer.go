@@ -56,7 +56,8 @@ type Writer interface {
 // NewSequencer returns a sequencer that reaches replicas through pool. If runner is nil, it refuses scripts.
 func NewSequencer(pool *fanout.Pool, reader Reader, writer Writer, runner procedure.Runner) *Sequencer {
 	return &Sequencer{
-		pool: pool, reader: reader, writer: writer, runner: runner, ids: idSource{process: pool.Random()}, memory: newMemoryBudget(pool.HeapBytes),
+		pool: pool, reader: reader, writer: writer, runner: runner, ids: idSource{process: pool.Random()},
+		memory: newMemoryBudget(pool.HeapBytes),
 	}
 }
 
