@@ -116,7 +116,8 @@ type Exchanger struct {
 	scrubber   scrubber
 	progress   rebuildMeter
 
-	rebuiltView uint64 // digest of the last view under which Run has considered a bulk copy
+	// Only Run uses these: the digest of a view, and how many more bulk copies may be considered under it.
+	rebuildView, rebuildsLeft uint64
 
 	repairLock chan struct{} // a semaphore of size 1, held while Repair runs
 	wake       chan struct{} // signals Run that the inbox is not empty

@@ -50,7 +50,7 @@ const (
 	BulkFactor = 4
 	// bulkStreams is the number of pages in flight. Each stream also holds a table in memory.
 	bulkStreams = 4
-	// maxBulkAttempts limits the outdated copies under one view.
+	// maxBulkAttempts limits the outdated copies and the failed surveys under one view.
 	maxBulkAttempts = 3
 )
 
@@ -99,14 +99,19 @@ func divideParts(plan []bulkPart, total uint64, count int) (runs [][]bulkPart) {
 
 // rebuildOnce runs a bulk copy before the first catch-up under a view, if that pays. Only [Exchanger.Run] calls it.
 func (x *Exchanger) rebuildOnce(ctx context.Context, s *schedule) {
-	if x.BeginBulkCopy == nil || x.rebuiltView == s.ownership.digest {
-		return
+	if x.BeginBulkCopy != nil && x.rebuildView != s.ownership.digest {
+		x.rebuildView, x.rebuildsLeft = s.ownership.digest, maxBulkAttempts
 	}
-	x.rebuiltView = s.ownership.digest
-	for range maxBulkAttempts {
+	for x.rebuildsLeft > 0 && x.View().Digest() == x.rebuildView {
+		x.rebuildsLeft--
 		r := &rebuild{Exchanger: x, ownership: s.ownership}
 		plan, total := r.planCopy(ctx, s.distances)
+		if len(plan) == 0 && r.surveyErr != nil { // try again before the next catch-up, which may be the one from that source
+			x.Log.Info("cannot tell whether a bulk copy would pay; copying record by record meanwhile", zap.Error(r.surveyErr))
+			return
+		}
 		if len(plan) == 0 {
+			x.rebuildsLeft = 0
 			return
 		}
 		began := x.Now()
@@ -114,15 +119,14 @@ func (x *Exchanger) rebuildOnce(ctx context.Context, s *schedule) {
 		switch err := r.run(ctx, plan, total); {
 		case err == nil:
 			x.Log.Info("finished the bulk copy; catching up on the rest", zap.Duration("took", x.Now().Sub(began)))
-			return
 		case ctx.Err() != nil:
-			return
-		case errors.Is(err, ErrOutdated):
-			x.Log.Info("discarded the bulk copy", zap.Error(err))
+		case errors.Is(err, ErrOutdated) && x.rebuildsLeft > 0:
+			x.Log.Info("discarded the bulk copy; starting over", zap.Error(err))
+			continue
 		default:
 			x.Log.Warn("discarded the bulk copy; copying record by record, which is slower", zap.Error(err))
-			return
 		}
+		x.rebuildsLeft = 0
 	}
 }
 
@@ -132,6 +136,7 @@ type rebuild struct {
 
 	ownership *ownershipMap
 	copy      BulkCopy
+	surveyErr error // why the size of a source's partitions is unknown
 
 	mu       sync.Mutex
 	received map[kv.NodeID]uint64
@@ -176,17 +181,25 @@ func (r *rebuild) planCopy(ctx context.Context, d distances) (plan []bulkPart, t
 	return slices.DeleteFunc(plan, func(p bulkPart) bool { return p.records == 0 }), total
 }
 
-// surveySource returns the partitions in which a source differs from this node. It waits for a source that has yet to learn the view,
-// and ignores one that fails otherwise.
+// surveySource returns the partitions in which a source differs from this node. It waits for a source that has yet to learn the view.
 func (r *rebuild) surveySource(ctx context.Context, peer kv.NodeID, shares []sharedPartition) (diffs []PartitionDiff) {
-	for attempt := 1; len(shares) > 0 && r.Peers.Connected(peer) && r.View().Digest() == r.ownership.digest; {
+	var err error
+	if !r.Peers.Connected(peer) {
+		err = errors.New("not connected")
+	}
+	for refusals := 0; len(shares) > 0 && err == nil; {
 		some := shares[:min(len(shares), compareBatch)]
-		reply, err := r.newExchange(peer, some...).requestRoots(ctx)
-		if err == nil {
+		var reply CompareReply
+		switch reply, err = r.newExchange(peer, some...).requestRoots(ctx); {
+		case err == nil:
 			diffs, shares = append(diffs, reply.Differ...), shares[len(some):]
-		} else if attempt++; !errors.Is(err, ErrView) || attempt > maxBusyReplies || deadline.Sleep(ctx, backoffDelay(attempt-1, 0)) != nil {
-			break
+		case errors.Is(err, ErrView) && refusals < maxBusyReplies && r.View().Digest() == r.ownership.digest:
+			refusals++
+			err = deadline.Sleep(ctx, backoffDelay(refusals, 0))
 		}
+	}
+	if err != nil {
+		r.surveyErr = fmt.Errorf("node %v: %w", peer, err)
 	}
 	return diffs
 }

@@ -64,10 +64,11 @@ type heldLoader struct {
 	finishing, switched bool
 }
 
-func (l *heldLoader) Expect(uint64) {
+func (l *heldLoader) Expect(uint64) error {
 	if !l.finishing {
 		l.gate.pass(whileCopying)
 	}
+	return nil
 }
 
 func (l *heldLoader) Finish(check func() error) (engine.Engine, error) {

@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // bulkCopy implements [antientropy.BulkCopy].
@@ -114,10 +115,18 @@ func (b *bulkCopy) NewStream() antientropy.BulkStream {
 }
 
 func (b *bulkCopy) Finish(ctx context.Context, onProgress func()) error {
-	return b.load.Finish(func() error {
+	return markOutdated(b.load.Finish(func() error {
 		onProgress()
 		return errors.Join(ctx.Err(), b.Check())
-	})
+	}))
+}
+
+// markOutdated lets anti-entropy start a new copy after a forced compaction.
+func markOutdated(err error) error {
+	if errors.Is(err, engine.ErrErased) {
+		return fmt.Errorf("%w: %w", antientropy.ErrOutdated, err)
+	}
+	return err
 }
 
 func (b *bulkCopy) Close() error {
@@ -152,7 +161,7 @@ func (s *bulkStream) CopyPage(ctx context.Context, from kv.NodeID, partition uin
 		c.siblings.noteRecord(p.Key, p.Change.Record, c.world.Now)
 	}
 	if err := s.writer.AddPage(partition, page); err != nil {
-		return antientropy.Pulled{}, fmt.Errorf("%w: %w", antientropy.ErrNotStored, err)
+		return antientropy.Pulled{}, fmt.Errorf("%w: %w", antientropy.ErrNotStored, markOutdated(err))
 	}
 	return pulled, nil
 }

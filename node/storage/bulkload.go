@@ -60,8 +60,12 @@ func (s *Store) BeginBulkLoad(records uint64) (*BulkLoad, error) {
 // Close frees the disk space of the engine that the store does not use. All writers must be closed.
 func (l *BulkLoad) Close() error { return l.loader.Close() }
 
-// minSampleBytes is how much must be loaded before the rest is estimated from it.
-const minSampleBytes = 16 << 20
+// The rest of a load is estimated from what has arrived, once that is minSampleBytes, and one in minSampleShare of the records.
+// A few large values at the beginning would otherwise suggest a size that no disk has.
+const (
+	minSampleBytes = 16 << 20
+	minSampleShare = 20
+)
 
 // bulkUsage describes a load in progress.
 type bulkUsage struct {
@@ -73,11 +77,11 @@ type bulkUsage struct {
 // estimate returns the final size of the loaded records, and how much more disk space the load needs at its peak. At that time, the
 // temporary files exist beside the tables that are made of them, and the store's own entries exist twice.
 func (u bulkUsage) estimate() (final, needed uint64) {
-	used, growth := u.stored+u.temporary, 1.0
-	if used >= minSampleBytes && u.expected > u.added {
-		growth = float64(u.expected) / float64(max(u.added, 1))
-	}
+	used, growth := u.stored+u.temporary, max(float64(u.expected)/float64(max(u.added, 1)), 1)
 	final = uint64(growth * float64(used))
+	if used < minSampleBytes || growth > minSampleShare {
+		return final, u.temporary + u.live
+	}
 	return final, final - used + uint64(growth*float64(u.temporary)) + u.live
 }
 
@@ -89,9 +93,8 @@ func (l *BulkLoad) checkSpace() error {
 		u.live = sized.Size()
 	}
 	final, needed := u.estimate()
-	l.loader.Expect(final)
-	if l.live.opts.Free == nil {
-		return nil
+	if err := l.loader.Expect(final); err != nil || l.live.opts.Free == nil {
+		return err
 	}
 	free, err := l.live.opts.Free()
 	if needed += l.live.opts.HighWater; err == nil && free < needed {

@@ -406,20 +406,31 @@ func TestFailedBulkLoadLeavesTheStore(t *testing.T) {
 }
 
 func TestBulkLoadChecksTheSpaceEarly(t *testing.T) {
-	o := options(1)
-	o.Free = func() (uint64, error) { return 1 << 30, nil }
-	s := openOn(t, memory.New().Open(), o)
-	l, err := s.BeginBulkLoad(2000) // of 1 MiB each
+	// The first records have 1 MiB each. They say little about a million records, which may still fit.
+	for records, wantAdded := range map[uint64]uint16{200: 16, 1_000_000: 30} {
+		o := options(1)
+		o.Free = func() (uint64, error) { return 100 << 20, nil }
+		l, err := openOn(t, memory.New().Open(), o).BeginBulkLoad(records)
+		if err != nil {
+			t.Fatal(err)
+		}
+		w, mint, value, added := l.NewWriter(), minter(), text(1, 1<<20), uint16(0)
+		for ; err == nil && added < 30; added++ {
+			c, _ := put(mint, value, replaceNone)(kv.Record{}, 1)
+			err = w.AddPage(added, []storage.BulkRecord{{Key: slot("key").Key, Change: c}})
+		}
+		if added != wantAdded || added < 30 && !strings.Contains(fmt.Sprint(err), "needs 184 MiB, but 100 MiB are free") {
+			t.Errorf("after %d of %d records: %v", added, records, err)
+		}
+	}
+}
+
+func TestForcedCompactionEndsABulkLoad(t *testing.T) {
+	r := newBulkRig(t, openBadgerIn(t, t.TempDir()), options(1))
+	l, err := r.load(40)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer l.Close()
-	w, mint, value, added := l.NewWriter(), minter(), text(1, 1<<20), uint16(0)
-	for ; err == nil && added < 100; added++ {
-		c, _ := put(mint, value, replaceNone)(kv.Record{}, 1)
-		err = w.AddPage(added, []storage.BulkRecord{{Key: slot("key").Key, Change: c}})
-	}
-	if !errors.Is(err, storage.ErrDiskFull) || added > 17 || !strings.Contains(err.Error(), "needs 1.9 GiB") {
-		t.Errorf("after %d MiB: %v", added, err)
-	}
+	r.engine.(engine.Compacter).StartCompaction(true) //nolint:errcheck,forcetypeassert // a panic fails the test
+	wantError(t, "the load", l.Finish(func() error { return nil }), engine.ErrErased)
 }

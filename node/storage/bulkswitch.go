@@ -69,26 +69,29 @@ func (l *BulkLoad) Finish(check func() error) (err error) {
 			return err
 		}
 		err = live.runTask(task{run: func(r *round) (_ bool, err error) {
-			live.mirror.Store(m)
-			if r.flush(false); r.err == nil {
-				done, err = m.copyStep()
-			}
-			return false, cmp.Or(r.err, err)
+			done, err = l.runStep(r, m, check)
+			return false, err
 		}})
 	}
-	if err != nil {
-		return err
+	return err
+}
+
+// runStep runs one step of the mirror, and switches engines if that was the last.
+func (l *BulkLoad) runStep(r *round, m *mirror, check func() error) (done bool, err error) {
+	l.live.mirror.Store(m)
+	if r.flush(false); r.err != nil {
+		return false, r.err
 	}
-	return live.runTask(task{run: func(r *round) (bool, error) {
-		defer live.mirror.Store(nil)
-		if r.flush(true); r.err != nil {
-			return false, r.err
-		}
-		if err := cmp.Or(m.checkComplete(), check()); err != nil {
-			return false, err
-		}
-		return false, l.switchEngines(r, m.to)
-	}})
+	// The builder of secondary indexes keeps a position in the old engine while it deletes one, which does not take long.
+	if copied, err := m.copyStep(); err != nil || !copied || len(l.live.secondary.set.Load().dropped) > 0 {
+		return false, err
+	}
+	defer l.live.mirror.Store(nil)
+	r.flush(true)
+	if err := cmp.Or(r.err, m.checkComplete(), check()); err != nil {
+		return false, err
+	}
+	return true, l.switchEngines(r, m.to)
 }
 
 // copyStep copies the next entries, and reports whether the scan has ended.
@@ -229,14 +232,9 @@ func (l *BulkLoad) switchEngines(r, to *round) error {
 			return err
 		}
 	}
-	// The store's builder goes on deleting the indexes that it has dropped, and later adds those that the load lacks.
-	indexes, dropped := next.secondary.set.Load().byID, s.secondary.set.Load().dropped
+	indexes := next.secondary.set.Load().byID // the store's builder later adds and drops those that have changed since
 	for _, id := range slices.Sorted(maps.Keys(indexes)) {
-		if slices.Contains(dropped, id) {
-			delete(indexes, id)
-		} else {
-			to.addOps([]engine.Op{indexes[id].markOp("", true)})
-		}
+		to.addOps([]engine.Op{indexes[id].markOp("", true)})
 	}
 	next.index.mark.starts, next.index.unsaved = s.index.mark.starts, true
 	if to.flush(true); to.err != nil {
@@ -254,8 +252,9 @@ func (l *BulkLoad) switchEngines(r, to *round) error {
 	if s.index.ready.Store(true); s.index.mark.phase != indexComplete {
 		s.index.invalidate()
 	}
-	s.secondary.publish(indexes, dropped)
+	s.secondary.publish(indexes, nil)
 	s.SyncIndexes()
+	s.bulkLoads.Add(1)
 	s.recordWrites.Add(l.added.Load())
 	if floor != 0 {
 		s.changes.restartAt(floor, len(s.trees.partitions))

@@ -32,5 +32,8 @@ func (r *round) reportCommitted() {
 // failed commits and bulk loads. State that was derived from those calls must be rebuilt when the count rises.
 func (s *Store) UnreportedChanges() uint64 { return s.unreported.Load() }
 
+// BulkLoads counts the finished bulk loads. After each, the store has several times as many records as before.
+func (s *Store) BulkLoads() uint64 { return s.bulkLoads.Load() }
+
 // RecordWrites returns how many records the store has changed or removed since it was opened, including fallback copies.
 func (s *Store) RecordWrites() uint64 { return s.recordWrites.Load() }

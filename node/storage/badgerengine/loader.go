@@ -79,10 +79,18 @@ func (l *loader) Usage() (stored, temporary uint64) {
 	return l.tables.bytes.Load() + l.blobs.Size(), l.sorter.Bytes()
 }
 
-func (l *loader) Expect(bytes uint64) {
+func (l *loader) Expect(bytes uint64) error {
 	stored, temporary := l.Usage()
 	inTables := float64(stored+temporary-l.blobs.Size()) / float64(max(stored+temporary, 1))
 	l.tables.tableSize.Store(chooseLoadedTableSize(uint64(inTables*float64(bytes)), heapLimit()))
+	return l.checkErasures()
+}
+
+func (l *loader) checkErasures() error {
+	if l.owner.erasures.Load() != l.erasures {
+		return engine.ErrErased
+	}
+	return nil
 }
 
 func (l *loader) Finish(check func() error) (engine.Engine, error) {
@@ -126,22 +134,17 @@ func (l *loader) writeUnsorted(check func() error) error {
 	return errors.Join(err, w.endTable())
 }
 
-var errErased = errors.New("a forced compaction has begun, and the copy may hold data that it must erase")
-
 func (l *loader) Adopt() error {
-	if l.owner.erasures.Load() != l.erasures {
-		return errErased
-	}
-	if err := l.next.CheckPresence(); err != nil {
+	if err := errors.Join(l.checkErasures(), l.next.CheckPresence()); err != nil {
 		return err
 	}
 	if err := l.owner.dir.SwitchEngine(); err != nil {
-		l.undecided = true
-		return fmt.Errorf("%w: %w", engine.ErrUndecided, err)
+		l.undecided = errors.Is(err, engine.ErrUndecided)
+		return err
 	}
 	l.adopted = true
 	l.owner.current.Store(&instance{badgerEngine: l.next, earlier: l.owner.Damage()})
-	if l.owner.erasures.Load() != l.erasures { // the request has just reached the old engine
+	if l.checkErasures() != nil { // the request has just reached the old engine
 		l.next.StartCompaction(true)
 	}
 	return nil

@@ -2,9 +2,12 @@ package datadir
 
 import (
 	"errors"
+	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
+
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // A bulk copy fills a second engine, which replaces the first while the node runs. An open engine creates its files by path, so its
@@ -30,12 +33,20 @@ func (d *Dir) SparePath() string {
 	return spare
 }
 
-// SwitchEngine durably exchanges the roles of the engine's folder and the spare one. After an error, a restart may use either.
+// SwitchEngine durably exchanges the roles of the engine's folder and the spare one. After an error that wraps [engine.ErrUndecided],
+// a restart may use either.
 func (d *Dir) SwitchEngine() error {
-	return d.updateMarker(func(m *marker) error {
+	err := d.updateMarker(func(m *marker) error {
 		m.Switched = !m.Switched
 		return nil
 	})
+	if err == nil {
+		return nil
+	}
+	if found, readErr := readMarker(d.path); readErr != nil || found.Switched != d.currentMarker().Switched {
+		return fmt.Errorf("%w: %w", engine.ErrUndecided, err)
+	}
+	return err
 }
 
 // SettleEngine deletes the spare folder, and gives the engine's folder its usual name. No engine may be open. A crash may

@@ -44,6 +44,9 @@ var (
 	// ErrClosed means that the store or engine is closed.
 	ErrClosed = errors.New("storage is closed")
 
+	// ErrErased means that a [Loader] must be discarded, because it may hold data that a forced compaction has promised to erase.
+	ErrErased = errors.New("a forced compaction has begun")
+
 	// ErrUndecided means that a restart may or may not find the effect of a failed [Loader.Adopt].
 	ErrUndecided = errors.New("the switch to the rebuilt data has an unknown outcome")
 

@@ -14,8 +14,8 @@ type Loader interface {
 	// Usage returns how many bytes the entries take so far: those of AddSorted in their final place, and the others in temporary
 	// files. Finish needs as much space again as the temporary files have.
 	Usage() (stored, temporary uint64)
-	// Expect announces the final size in bytes, to which the loader suits its files.
-	Expect(bytes uint64)
+	// Expect announces the final size in bytes, to which the loader suits its files. Like Adopt, it may fail with [ErrErased].
+	Expect(bytes uint64) error
 	// Finish opens the replacement, once all streams are closed. It calls check often, and stops if that fails. The result takes
 	// commits like any engine, but must not be closed, or used after Adopt.
 	Finish(check func() error) (Engine, error)

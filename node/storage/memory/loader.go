@@ -28,7 +28,7 @@ func (l *loader) Usage() (stored, temporary uint64) {
 	return uint64(l.spare.current.bytes), 0
 }
 
-func (*loader) Expect(uint64) {}
+func (*loader) Expect(uint64) error { return nil }
 
 func (l *loader) Finish(check func() error) (engine.Engine, error) { return l.spare.Open(), check() }
 

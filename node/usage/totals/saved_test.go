@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage"
 )
 
 func TestRestartNeedsNoCount(t *testing.T) {
@@ -145,4 +146,29 @@ func TestSampleIsLowerBound(t *testing.T) {
 	}
 	f.tracker.limits.countTime = time.Hour
 	f.compareWithScan("after the count")
+}
+
+// A count of a rebuilt node's records can take hours, and a full bucket must keep its quota meanwhile.
+func TestBulkLoadIsSampled(t *testing.T) {
+	trials.SkipUnlessSlow(t)
+	l := slowCountLimits()
+	l.pageKeys, l.sampleKeys = 500, 1000
+	f := newFixture(t, 1, l)
+	f.setQuota("a", 1, bucket.LWW)
+	f.settle()
+	const keys = 20_000
+	load, err := f.store.BeginBulkLoad(keys)
+	f.check(err)
+	for i := range keys {
+		at, by, w := locateKey(kv.Key{Bucket: "a", Name: fmt.Sprintf("%05d", i)}), f.nextAuthor(), load.NewWriter()
+		value := kv.ValueOf(make([]byte, 95))
+		value.N, value.Stamp = by.N, by.Stamp
+		r, _ := kv.Record{}.Put(value, nil, by.Session, by.Mint, time.Time{})
+		f.check(w.AddPage(at.Partition, []storage.BulkRecord{{Key: at.Key, Change: storage.Change{Record: r}}}))
+	}
+	f.check(load.Finish(func() error { return nil }))
+	f.measure(nil)
+	if got := f.measure(allPartitions)["a"]; got.Exact || got.Bytes < 100*keys/2 {
+		t.Errorf("got %+v for %d bytes", got, 100*keys)
+	}
 }

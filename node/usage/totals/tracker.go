@@ -116,6 +116,7 @@ type Tracker struct {
 	now         int64         // in Unix seconds
 	table       uint64        // the digest of the bucket table that the accounts reflect
 	unreported  uint64        // the last result of [storage.Store.UnreportedChanges]
+	bulkLoads   uint64        // the last result of [storage.Store.BulkLoads]
 	generations uint64
 	spareLog    changeLog
 	ledgers     []*ledger
@@ -277,6 +278,13 @@ func (t *Tracker) advanceLedgers() {
 
 // catchUp applies the log and continues the counts. It does not use the store if there is nothing to do.
 func (t *Tracker) catchUp() error {
+	if n := t.store.BulkLoads(); n != t.bulkLoads { // the old totals are no guide, so the count must begin with a sample
+		t.bulkLoads = n
+		t.invalidateAll()
+		for _, b := range *t.accounts.Load() {
+			b.complete = nil
+		}
+	}
 	if n := t.store.UnreportedChanges(); n != t.unreported {
 		t.unreported = n
 		t.invalidateAll()
