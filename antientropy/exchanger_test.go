@@ -536,14 +536,24 @@ func TestOldestClean(t *testing.T) {
 		c.load(50, 3)
 		time.Sleep(5 * time.Minute)
 		n := c.nodes[0]
-		if age := time.Since(n.x.Stats().OldestClean); age > time.Minute {
-			t.Errorf("the oldest clean exchange was %v ago", age)
+		if s := n.x.Stats(); time.Since(s.OldestClean) > time.Minute || s.Unmatched > 0 {
+			t.Errorf("the oldest clean exchange was %v ago, and %d replicas have never matched", time.Since(s.OldestClean), s.Unmatched)
 		}
 		cutAt := time.Now()
 		c.nodes[1].setIsolated(true)
 		time.Sleep(10 * time.Minute)
 		if at := n.x.Stats().OldestClean; at.Before(began) || at.After(cutAt) {
 			t.Errorf("with a peer down since %v the oldest clean exchange was at %v", cutAt, at)
+		}
+	})
+}
+
+func TestUnreachableReplicaStaysUnmatched(t *testing.T) {
+	withCluster(t, 1, 3, 8, func(c *cluster) {
+		c.nodes[1].setIsolated(true)
+		time.Sleep(5 * time.Minute)
+		if got := c.nodes[0].x.Stats().Unmatched; got != 8 {
+			t.Errorf("%d replicas have never matched, want the 8 on the unreachable node", got)
 		}
 	})
 }
@@ -560,12 +570,12 @@ func TestOnlyEqualPartitionsCountAsClean(t *testing.T) {
 	e.purpose = forRefill
 	c.addExchange(e, later.Add(time.Minute))
 	for p, want := range []time.Time{later, began, began, began} {
-		if got := c.clean[peerPartition{2, uint16(p)}]; !got.Equal(want) {
+		if got := c.clean[peerPartition{2, uint16(p)}]; !got.at.Equal(want) || got.matched != (p == 0) {
 			t.Errorf("after result %v: clean at %v, want %v", e.results[p], got, want)
 		}
 	}
 	ownership.peers[0].shares = ownership.peers[0].shares[:1]
-	if c.updateOwnership(later, ownership); len(c.clean) != 1 || !c.clean[peerPartition{2, 0}].Equal(later) {
+	if c.updateOwnership(later, ownership); len(c.clean) != 1 || !c.clean[peerPartition{2, 0}].at.Equal(later) {
 		t.Errorf("after a change of layouts: %v", c.clean)
 	}
 	if s := c.stats; s.Exchanges != 6 || s.Clean != 1 || s.Postponed != 2 {

@@ -28,6 +28,9 @@ type Stats struct {
 	// the time at which the node began to track them is used. OldestClean is zero if this node shares no
 	// partition.
 	OldestClean time.Time
+	// Unmatched counts the pairs of a partition and a replica that have never matched. Unless it is zero, OldestClean does not
+	// prove that the replicas were ever equal.
+	Unmatched int
 	// CatchUp reports the progress of catching up after data loss or during rebalancing.
 	CatchUp CatchUp
 	Scrub   ScrubStats
@@ -57,7 +60,13 @@ type statsCollector struct {
 
 	mu    sync.Mutex
 	stats Stats
-	clean map[peerPartition]time.Time
+	clean map[peerPartition]lastMatch
+}
+
+// lastMatch says when two replicas of a partition were last found equal.
+type lastMatch struct {
+	at      time.Time // if they have never matched, the time at which the node began to track them
+	matched bool
 }
 
 // peerPartition identifies a partition that this node shares with a particular peer.
@@ -83,8 +92,8 @@ func (c *statsCollector) addExchange(e *exchange, began time.Time) {
 		case v == resultEqual && !e.isCatchUp(): // a catch-up exchange only pulls, so it cannot prove that the two replicas are equal
 			s.Clean++
 			// skip a partition that the two nodes no longer both replicate
-			if p := (peerPartition{e.peer, e.shares[i].partition}); !c.clean[p].IsZero() {
-				c.clean[p] = began
+			if p := (peerPartition{e.peer, e.shares[i].partition}); !c.clean[p].at.IsZero() {
+				c.clean[p] = lastMatch{at: began, matched: true}
 			}
 		}
 		s.Exchanges++
@@ -121,13 +130,13 @@ func (c *statsCollector) addScrubbedValues(checked, lost, repaired int) {
 func (c *statsCollector) updateOwnership(now time.Time, ownership *ownershipMap) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	clean := make(map[peerPartition]time.Time)
+	clean := make(map[peerPartition]lastMatch)
 	for _, n := range ownership.peers {
 		for _, s := range n.shares {
 			p := peerPartition{n.id, s.partition}
-			clean[p] = now
-			if at, ok := c.clean[p]; ok {
-				clean[p] = at
+			clean[p] = lastMatch{at: now}
+			if last, ok := c.clean[p]; ok {
+				clean[p] = last
 			}
 		}
 	}
@@ -140,9 +149,12 @@ func (x *Exchanger) Stats() Stats {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := c.stats
-	for _, at := range c.clean { // finds the minimum, so the iteration order does not matter
-		if s.OldestClean.IsZero() || at.Before(s.OldestClean) {
-			s.OldestClean = at
+	for _, last := range c.clean { // finds a minimum and a count, so the iteration order does not matter
+		if s.OldestClean.IsZero() || last.at.Before(s.OldestClean) {
+			s.OldestClean = last.at
+		}
+		if !last.matched {
+			s.Unmatched++
 		}
 	}
 	return s

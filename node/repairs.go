@@ -57,7 +57,9 @@ func (m *repairService) Repairs() schema.RepairState {
 	if st.OutOfSync > 0 {
 		out.Sync.Cause = st.Cause.String()
 	}
-	if !ex.OldestClean.IsZero() {
+	if ex.Unmatched > 0 {
+		out.Unmatched = time.Since(ex.OldestClean).Seconds()
+	} else if !ex.OldestClean.IsZero() {
 		age := time.Since(ex.OldestClean).Seconds()
 		out.OldestClean = &age
 	}

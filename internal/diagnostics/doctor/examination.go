@@ -235,6 +235,9 @@ func (e *examination) summarizeHealthy() string {
 	parts = append(parts, e.summarizeRoundTrips()...)
 	parts = append(parts, e.summarizeLinks()...)
 	incomplete := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == DataLost || f.Row == FilesLost || f.Row == CatchingUp })
+	for _, report := range e.Repairs {
+		incomplete = incomplete || slices.ContainsFunc(report.Hints, func(h schema.HintState) bool { return h.Count > 0 })
+	}
 	if l := e.Layout.Copies; l.Wanted > 0 && l.Fewest == l.Wanted && !incomplete && e.allMembersReported() {
 		parts = append(parts, fmt.Sprintf("%d of %d copies of every partition", l.Fewest, l.Wanted))
 	}

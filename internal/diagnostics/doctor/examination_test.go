@@ -70,6 +70,11 @@ func TestExamine(t *testing.T) {
 				r.Reap = schema.ReapState{Waiting: 5 * 86400, Blocked: 3 * 86400, Missing: []string{"n3"}}
 			})
 		},
+		"FAIL  n3 is down: if it is running, check the network; otherwise, start it, with --rejoin-empty if its disk is lost; " +
+			"or, if it will not return: starling cluster remove n3": func(s *State) {
+			killNode(s, 2)
+			unreached(s, 0, schema.UnreachablePeer{Node: "n3", Reason: schema.UnreachableSilent})
+		},
 		"FAIL  n2 runs a release that cannot share a cluster with that of n1: " +
 			"upgrade one release at a time, and run 0.8 on every node before 0.9 on any": func(s *State) {
 			unreached(s, 0, schema.UnreachablePeer{Node: "n2", Reason: schema.UnreachableVersion})
@@ -187,6 +192,9 @@ func TestExamine(t *testing.T) {
 			age := 3 * 3600.0
 			change(s, "n1", func(r *schema.RepairState) { r.OldestClean = &age })
 		},
+		"WARN  n1 has not completed a clean anti-entropy comparison for 4 h: starling repair": func(s *State) {
+			change(s, "n1", func(r *schema.RepairState) { r.OldestClean, r.Unmatched = nil, 4*3600 })
+		},
 		"WARN  n2 has not fetched 7 writes from n1 for 2 h: check the log of n2": func(s *State) {
 			change(s, "n1", func(r *schema.RepairState) { r.Hints = []schema.HintState{{Node: "n2", Count: 7, Oldest: 7300}} })
 		},
@@ -207,6 +215,16 @@ func TestExamine(t *testing.T) {
 		if got != want || want == "" && lines[0] != healthySummary {
 			t.Errorf("found\n%s\nwant\n%s", strings.Join(lines, "\n"), want)
 		}
+	}
+}
+
+func TestPendingHintsAreNotSummarizedAsFullCopies(t *testing.T) {
+	s := healthyState()
+	report := s.Repairs["n1"]
+	report.Hints = []schema.HintState{{Node: "n3", Count: 40000, Oldest: 1}}
+	s.Repairs["n1"] = report
+	if found := Examine(s, now); len(found) != 1 || strings.Contains(found[0].Text, "copies") {
+		t.Errorf("found %v", found)
 	}
 }
 

@@ -171,6 +171,9 @@ func (e *examination) reportDown(n schema.Node) {
 	if !e.lacksMajority {
 		remedy += ", with --rejoin-empty if its disk is lost; or, if it will not return: starling cluster remove " + n.Name
 	}
+	if e.complaintsAbout(n.Name).listening { // a network partition and a host that is off are both silent
+		remedy = "if it is running, check the network; otherwise, " + remedy
+	}
 	e.addf(Fail, row, remedy, "%s", text)
 }
 

@@ -153,9 +153,13 @@ func (e *examination) checkBacklogs(name string, report schema.RepairState) {
 	if unreachable {
 		return
 	}
-	if report.OldestClean != nil && fromSeconds(*report.OldestClean) > maxRepairAge {
+	age := fromSeconds(report.Unmatched)
+	if report.OldestClean != nil {
+		age = fromSeconds(*report.OldestClean)
+	}
+	if age > maxRepairAge {
 		e.addf(Warn, ReplicasDiffer, "starling repair",
-			"%s has not completed a clean anti-entropy comparison for %s", name, FormatDuration(fromSeconds(*report.OldestClean)))
+			"%s has not completed a clean anti-entropy comparison for %s", name, FormatDuration(age))
 	}
 	if waiting := fromSeconds(report.Reap.Blocked); waiting > maxReapDelay && len(report.Reap.Missing) > 0 {
 		e.addf(Warn, DeletesWait, "check its log",

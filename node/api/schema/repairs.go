@@ -21,6 +21,9 @@ type RepairState struct {
 	// the node's partitions was last found identical to another replica's copy. It is null until every
 	// partition has been found identical on all its replicas.
 	OldestClean *float64 `json:"oldest_clean_seconds"`
+	// Unmatched is present while some partition has never been found identical on all its replicas. It is the longest time, in
+	// seconds, for which a partition has waited for such a result.
+	Unmatched float64 `json:"unmatched_seconds,omitempty"`
 	// Reads counts the keys that read repair has fixed.
 	Reads uint64 `json:"read_repairs"`
 	// Quarantined is the number of records in quarantine. They come from a disk that was rolled back, and are
