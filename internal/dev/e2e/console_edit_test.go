@@ -19,6 +19,8 @@ func TestConsoleEditing(t *testing.T) {
 	checkJSONMerge(c, p)
 	checkValueEditing(c, p)
 	checkItemEditing(c, p)
+	checkStaleWrites(c, p)
+	checkStaleItems(c, p)
 }
 
 func (c *devCluster) post(path, body string) {
@@ -124,4 +126,86 @@ func checkItemEditing(c *devCluster, p *console) {
 	p.press("[data-op=delete-key]")
 	p.pressToClose("dialog[open] .danger")
 	p.awaitText("#keys", "This bucket has no keys.")
+}
+
+// checkStaleWrites changes keys behind the page's back, before the user confirms an action.
+func checkStaleWrites(c *devCluster, p *console) {
+	n1 := c.plan.Node(1).Listen
+	openConflict := func(key string) {
+		c.put(1, key, "milk")
+		c.put(1, key, "eggs")
+		p.open("#/siblings/" + key)
+		p.awaitText("#conflict", key)
+	}
+	openConflict("stale/kept")
+	p.press("th:last-child [data-op=keep]")
+	p.press("dialog[open] .danger")
+	p.awaitText("#toast", "stale/kept has one value")
+	c.expectBody("/v1/kv/stale/kept", "milk")
+
+	openConflict("stale/deleted")
+	p.press("[data-op=keep]")
+	mustSend(c.t, http.MethodDelete, n1, "/v1/kv/stale/deleted?overwrite=true", "", http.StatusNoContent)
+	p.press("dialog[open] .danger")
+	p.awaitText("#conflict .notice", "has been deleted")
+	mustSend(c.t, http.MethodGet, n1, "/v1/kv/stale/deleted", "", http.StatusNotFound)
+
+	const key = "stale/resolved"
+	openConflict(key)
+	p.replaceText("textarea", "eggs", "my merge")
+	c.put(1, key+"?overwrite=true", "their merge")
+	p.press("[data-op=store]:enabled")
+	p.press("dialog[open] .danger")
+	p.awaitText("#conflict .values", "their merge")
+	p.screenshot("conflict-changed")
+	c.expectBody("/v1/kv/"+key, "their merge")
+	p.press("[data-op=store]:enabled")
+	p.press("dialog[open] .danger")
+	p.awaitText("#toast", key+" has one value")
+	c.expectBody("/v1/kv/"+key, "my merge")
+
+	p.open("#/key/" + key)
+	p.press("[data-op=trace-write]:enabled")
+	p.replaceText("#trace textarea", "my merge", "traced")
+	c.put(1, key+"?overwrite=true", "theirs")
+	p.press("#trace [data-op=store]:enabled")
+	p.awaitText("#trace .editor .notice", "the key has changed")
+	c.expectBody("/v1/kv/"+key, "theirs")
+	p.pressToClose("#trace [data-op=store]")
+	c.expectBody("/v1/kv/"+key, "traced")
+	p.awaitText("#contents", "traced")
+
+	p.press("[data-op=ttl]:enabled")
+	p.replaceText("dialog[open] input", "", "soon")
+	p.press("dialog[open] .main:enabled")
+	p.awaitText("dialog[open] .hint", "Enter a duration")
+	p.replaceText("dialog[open] input", "soon", "1s")
+	c.put(1, key+"?overwrite=true", "lasting")
+	p.press("dialog[open] .main:enabled")
+	p.awaitText("dialog[open] .hint", "the key has changed")
+	p.press("dialog[open] [type=button]")
+
+	p.press("[data-op=delete-key]:enabled")
+	c.put(1, key+"?overwrite=true", "precious")
+	p.press("dialog[open] .danger")
+	p.awaitText("dialog[open]", "has changed")
+	p.run(`history.back()`)
+	p.await("Back closes the dialog", time.Minute, `!document.querySelector("dialog[open]")`)
+	c.expectBody("/v1/kv/"+key, "precious")
+}
+
+func checkStaleItems(c *devCluster, p *console) {
+	c.post("/v1/hash/stale/hash", `{"set":{"name":"Ann","city":"Oslo"}}`)
+	p.open("#/key/stale/hash")
+	p.press("[data-op=edit-item]")
+	c.post("/v1/hash/stale/hash", `{"remove":["city"]}`)
+	p.press("dialog[open] .main:enabled")
+	p.awaitText("dialog[open] .hint", "has been removed")
+	p.press("dialog[open] [type=button]")
+	p.awaitText(".items tbody th", "name")
+	p.press("[data-op=remove-item]")
+	c.post("/v1/hash/stale/hash", `{"set":{"name":"Bob"}}`)
+	p.press("dialog[open] .danger")
+	p.awaitText("dialog[open]", "name holds “Bob”")
+	c.expectBody("/v1/hash/stale/hash", `{"name":"Bob"}`)
 }

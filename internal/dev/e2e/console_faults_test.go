@@ -9,7 +9,6 @@ import (
 
 	"github.com/chromedp/chromedp"
 
-	"github.com/starling-kv/starling/internal/dev/devcluster"
 	"github.com/starling-kv/starling/internal/dev/devcontrol"
 )
 
@@ -92,6 +91,7 @@ func checkNetworkPartition(p *console) {
 	p.screenshot("trace-hint")
 	p.run(`location.hash = "#/"`)
 	p.awaitText(".verdict", "n3 is not responding")
+	p.awaitText(".findings", "if it is running, check the network")
 	p.screenshot("partition")
 
 	p.run(`location.hash = "#/healing"`)
@@ -102,21 +102,16 @@ func checkNetworkPartition(p *console) {
 
 // checkReadRepair lets n3 miss a write that neither hints nor anti-entropy can deliver.
 func checkReadRepair(c *devCluster, p *console) {
-	control := func(op devcontrol.Op, node string) {
-		if _, err := devcontrol.Send(c.t.Context(), devcluster.SocketPath(c.plan.PortBase), op, node); err != nil {
-			c.t.Fatal(err)
-		}
-	}
-	control(devcontrol.OpAntiEntropyOff, "")
+	c.control(devcontrol.OpAntiEntropyOff, "")
 	p.awaitText("#faults-in-force", "Anti-entropy is off")
-	control(devcontrol.OpKill, "n3")
+	c.control(devcontrol.OpKill, "n3")
 	c.put(2, "carts/bob", "milk")
-	control(devcontrol.OpKill, "n2") // n2 has the hint
-	control(devcontrol.OpRestart, "n3")
+	c.control(devcontrol.OpKill, "n2") // n2 has the hint
+	c.control(devcontrol.OpRestart, "n3")
 	c.get(3, "carts/bob")
 	p.awaitText("#repair-log tbody", "Read repair"+"n1 → n3, carts/bob")
-	control(devcontrol.OpRestart, "n2")
-	control(devcontrol.OpAntiEntropyOn, "")
+	c.control(devcontrol.OpRestart, "n2")
+	c.control(devcontrol.OpAntiEntropyOn, "")
 }
 
 func checkWipedNode(p *console) {

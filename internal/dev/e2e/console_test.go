@@ -212,11 +212,12 @@ func TestConsoleData(t *testing.T) {
 	if left := redis("DBSIZE"); left != ":5" {
 		t.Errorf("DBSIZE is %s, want the 5 keys without the prefix", left)
 	}
-	p.press("[data-op=dismiss]")
 	p.run(`location.hash = "#/data/shop"`)
 	p.awaitText("#keys", markup)
+	p.await("the other bucket's deletion is not shown", time.Minute, `!document.querySelector(".deletion")`)
 	p.confirmDeletion("shop")
 	p.awaitText(".deletion[data-status=done]", "1 key deleted")
+	p.pressToClose("[data-op=dismiss]")
 	mustSend(t, http.MethodGet, n1.Admin, "/v1/buckets/shop", "", http.StatusNotFound)
 
 	p.click(`nav a[href="#/"]`)
@@ -275,12 +276,13 @@ func skipWithoutBrowser(t *testing.T) {
 type devCluster struct {
 	t    *testing.T
 	plan devcluster.Plan
+	dir  string
 }
 
 func startDevCluster(t *testing.T, nodes int) *devCluster {
 	t.Helper()
-	base := clustertest.FreePortBase(t, nodes)
-	cmd := exec.Command(clustertest.Binary, "dev", "--nodes="+strconv.Itoa(nodes), "--port-base="+strconv.Itoa(base), "--dir="+t.TempDir())
+	base, dir := clustertest.FreePortBase(t, nodes), t.TempDir()
+	cmd := exec.Command(clustertest.Binary, "dev", "--nodes="+strconv.Itoa(nodes), "--port-base="+strconv.Itoa(base), "--dir="+dir)
 	dev, err := devcluster.StartProcess(cmd, filepath.Join(t.ArtifactDir(), "dev.log"), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -296,7 +298,7 @@ func startDevCluster(t *testing.T, nodes int) *devCluster {
 		all, err := devcontrol.Send(t.Context(), devcluster.SocketPath(base), devcontrol.OpStatus, "")
 		return err == nil && !slices.ContainsFunc(all, func(s devcontrol.Status) bool { return s.State != "ready" })
 	})
-	return &devCluster{t, devcluster.Plan{Nodes: nodes, PortBase: base}}
+	return &devCluster{t, devcluster.Plan{Nodes: nodes, PortBase: base}, dir}
 }
 
 func (c *devCluster) consoleURL() string { return "http://" + c.plan.Node(1).Admin + "/" }

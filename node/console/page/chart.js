@@ -81,7 +81,7 @@ export function chart({ title, lines, from, to, width, format, log = false, inte
       const value = cursorTime === undefined ? null : nearestPoint(l.points, cursorTime)[1];
       return h('span', { class: `key line${i}` }, svg('svg', { viewBox: '0 0 14 4', 'aria-hidden': 'true' }, svg('path', { d: 'M0 2H14' })),
         `${l.name} `, h('b', {}, value === null ? '–' : format(value)));
-    })), h('span', { class: 'muted moment' }, cursor === null || cursorTime === undefined ? 'now' : clock(cursorTime))),
+    })), h('span', { class: 'muted moment' }, cursorTime === undefined ? 'no data' : clock(cursorTime))),
     svg('svg', { width, height, tabindex: 0, role: 'img', 'aria-label': `${title}. Use the arrow keys to move between samples.`, onpointermove: onPointerMove, onpointerleave: () => onCursor(null), onkeydown: step },
       ticks.map((v) => [
         svg('path', { class: 'grid', d: `M${margin.left} ${y(v).toFixed(1)}H${width - margin.right}` }),

@@ -2,35 +2,38 @@ import { post } from './api.js';
 import { runAction, showToast } from './dialog.js';
 import { bytes, count, h, latency, plural, duration, svg } from './dom.js';
 import { buildFaultCard } from './faults.js';
-import { compareNames, nodeStatus, replicaCounts, findingsOf, clusterHealth } from './health.js';
+import { compareNames, nodeStatus, replicaCounts, findingsOf, clusterHealth, describeComparison, membersOf, silentMembers } from './health.js';
 import { buildLinkCard } from './links.js';
+import { decodeName } from './names.js';
+import { buildRebuildCard } from './rebuild.js';
 import { resourcesCard } from './resources.js';
 import { ring } from './ring.js';
+import { getParam, setParams } from './route.js';
 import { statusIcon } from './icons.js';
 import { table } from './table.js';
-
-let selected = '';
 
 export const title = 'Cluster';
 
 const findProcess = (state, node) => state.processes.find((p) => p.name === node.name);
 
-function toggleSelected(name, redraw) {
-  selected = selected === name ? '' : name;
-  redraw();
+const selectedNode = () => decodeName(getParam('node'));
+
+function toggleSelected(name) {
+  setParams({ node: name !== selectedNode() && encodeURIComponent(name) });
   document.querySelector('tr.chosen')?.scrollIntoView({ block: 'nearest' });
 }
 
-// replicaCard shows how many partitions have each number of in-sync replicas.
+// replicaCard shows how many partitions have each number of replicas that count toward a quorum.
 function replicaCard(nodes) {
   if (!nodes.copies) return null;
   const { full, quorum } = replicaCounts(nodes);
   const all = nodes.copies.reduce((a, b) => a + b, 0);
-  const levelOf = (n) => (n >= full ? 'ok' : n >= quorum ? 'warn' : 'bad');
+  const behind = membersOf(nodes).filter((n) => n.missed.count > 0).sort(compareNames);
+  const levelOf = (n) => (n >= full && behind.length === 0 ? 'ok' : n >= quorum ? 'warn' : 'bad');
   let x = 0;
   const parts = nodes.copies.map((partitions, n) => ({ n, partitions })).filter((p) => p.partitions > 0).reverse();
-  return h('section', { class: 'card' },
-    h('h2', {}, 'Partitions by in-sync replicas'),
+  return h('section', { class: 'card', id: 'replicas' },
+    h('h2', {}, 'Partitions by available replicas'),
     svg('svg', { class: 'share', width: '100%', height: 14, 'aria-hidden': 'true' }, parts.map(({ n, partitions }) => {
       const rect = svg('rect', { x: `${x}%`, width: `${(100 * partitions) / all}%`, height: 14, class: levelOf(n) });
       x += (100 * partitions) / all;
@@ -38,7 +41,9 @@ function replicaCard(nodes) {
     })),
     h('ul', { class: 'legend' }, parts.map(({ n, partitions }) => h('li', {}, statusIcon(levelOf(n)),
       `${count(partitions)} with ${n >= full ? (full === 1 ? '1 replica' : `all ${full} replicas`) : `${n} of ${full}`}`,
-      n < quorum && ': no quorum'))),
+      n < quorum && ': no quorum')),
+    behind.map((n) => h('li', {}, statusIcon('warn'), `${n.name} has not received ${plural(n.missed.count, 'write')} yet`))),
+    full > 1 && behind.length === 0 && silentMembers(nodes).length === 0 && h('p', { class: 'muted note' }, describeComparison(nodes)),
   );
 }
 
@@ -81,17 +86,12 @@ function actions(node, state) {
   ];
 }
 
-function pendingHints(nodes, name) {
-  return nodes.nodes.flatMap((n) => n.repairs?.hints ?? []).filter((hint) => hint.node === name)
-    .reduce((sum, hint) => ({ count: sum.count + hint.count, bytes: sum.bytes + hint.bytes }), { count: 0, bytes: 0 });
-}
-
 function nodeRow(node, state) {
-  const { level, word } = nodeStatus(node);
-  const hints = pendingHints(state.nodes, node.name);
+  const { level, word } = state.isStale ? { level: 'off', word: `was ${nodeStatus(node).word}` } : nodeStatus(node);
+  const hints = node.missed;
   const paused = findProcess(state, node)?.state === 'paused';
   const cell = (label, ...content) => h('td', { 'data-label': label }, content);
-  return h('tr', { class: node.name === selected && 'chosen', 'data-node': node.name, 'data-level': level },
+  return h('tr', { class: node.name === selectedNode() && 'chosen', 'data-node': node.name, 'data-level': level },
     h('th', { scope: 'row' }, statusIcon(level), node.name, node.name === state.nodes.node && h('small', { title: 'This node serves the page' }, 'this node')),
     cell('State', paused ? 'paused' : word),
     state.zones && cell('Zone', node.zone ?? '–'),
@@ -114,14 +114,14 @@ function nodeTable(state) {
 
 export function view(state) {
   const { nodes } = state;
-  const { level, title: head, text } = clusterHealth(nodes);
+  const { level, title: head, text } = clusterHealth(nodes, state.isStale);
   state.zones = nodes.nodes.some((n) => n.zone);
   return [
     h('section', { class: `verdict ${level}` }, statusIcon(level), h('div', {}, h('h1', {}, head), h('p', {}, text))),
-    h('div', { class: 'pair' },
-      h('section', { class: 'card center' }, ring(nodes, { selected, onSelect: (name) => toggleSelected(name, state.draw) }),
+    h('div', { class: 'pair', hidden: state.isStale },
+      h('section', { class: 'card center' }, ring(nodes, { selected: selectedNode(), onSelect: toggleSelected }),
         h('p', { class: 'muted' }, 'Each arc is a node. Its length shows the node’s share of the partitions.')),
-      h('div', { class: 'stack' }, findingsCard(nodes), replicaCard(nodes), rebalanceCard(nodes.change), roundTripCard(nodes), buildLinkCard(nodes))),
+      h('div', { class: 'stack' }, findingsCard(nodes), replicaCard(nodes), buildRebuildCard(nodes), rebalanceCard(nodes.change), roundTripCard(nodes), buildLinkCard(nodes))),
     buildFaultCard(state),
     nodeTable(state),
     resourcesCard(state),

@@ -3,37 +3,42 @@ import { get, request } from './api.js';
 import { buildComparison } from './compare.js';
 import { bytes, count, duration, h, plural } from './dom.js';
 import { buildAddButton, buildItemActions } from './items.js';
-import { formatJSON } from './json.js';
-import { percentEncode, printable } from './names.js';
-import { Pager, pageSize, table } from './table.js';
-import { bytesOf, preview, textOf } from './value.js';
+import { decodeName, percentEncode, printable } from './names.js';
+import { preview } from './preview.js';
+import { getParam, setParams } from './route.js';
+import { encodeCursor, Pager, pageSize, table } from './table.js';
+import { bytesOf } from './value.js';
 
+const maxValue = 2000; // maximum number of bytes shown of a value until the user asks for all
 const maxCell = 300; // maximum number of bytes shown in a table cell
-const maxFields = 20; // maximum number of fields shown for a stream entry
+const maxFields = 20; // maximum number of fields shown for a stream entry until the user asks for all
 
 const cell = (text) => preview(bytesOf(text), maxCell);
 
 // keepScoreDigits is a reviver for JSON.parse. A score may have more digits than a JavaScript number can hold.
 const keepScoreDigits = (name, value, context) => (name === 'score' && typeof value === 'number' ? context?.source ?? String(value) : value);
 
-// readItems returns a function that fetches a part of a set, hash or sorted set from the route of that type.
-const readItems = (route, toRows, query = '') => async ({ bucket, name }, after) => {
-  const response = await request('GET', `/${route}/${bucket}/${name}?limit=${2 * pageSize}${query}${after ? `&after=${percentEncode(bytesOf(after))}` : ''}`);
-  const { items, next } = JSON.parse(await response.text(), keepScoreDigits);
-  return { rows: toRows(items), next };
-};
+// fetchItems reads from the route of a set, hash or sorted set.
+async function fetchItems(kind, { bucket, name }, query) {
+  const { items, next } = JSON.parse(await (await request('GET', `/${kind}/${bucket}/${name}?${query}`)).text(), keepScoreDigits);
+  return { rows: kind === 'hash' ? Object.entries(items) : items, next: encodeCursor(next) };
+}
+
+// readItems returns a function that fetches a part of a set, hash or sorted set.
+const readItems = (kind, query = '') => (key, after) => fetchItems(kind, key, `limit=${2 * pageSize}${query}${after && `&after=${after}`}`);
 
 // readLines returns a function that fetches a part of a key in the export format, which also covers lists and streams.
 const readLines = (type, toRows) => async ({ bucket, name }, after = '') => {
   const { lines, next } = await get(`/export/${bucket}?key=${name}&type=${type}&after=${after}`);
-  return { rows: lines.flatMap(toRows), next };
+  return { rows: lines.flatMap(toRows), next: encodeCursor(next) };
 };
 
 const fieldName = (name) => (name.startsWith('base64:') ? { base64: name.slice('base64:'.length) } : name);
 
-function entryFields(fields) {
-  const pairs = Array.from({ length: Math.min(fields.length / 2, maxFields) }, (_, i) => [h('dt', {}, cell(fields[2 * i])), h('dd', {}, cell(fields[2 * i + 1]))]);
-  return [h('dl', {}, pairs), fields.length > 2 * maxFields && h('small', {}, `and ${plural(fields.length / 2 - maxFields, 'more field')}`)];
+function entryFields({ id, fields }) {
+  const shown = getParam('entry') === id ? fields.length / 2 : Math.min(fields.length / 2, maxFields);
+  const pairs = Array.from({ length: shown }, (_, i) => [h('dt', {}, cell(fields[2 * i])), h('dd', {}, cell(fields[2 * i + 1]))]);
+  return [h('dl', {}, pairs), fields.length > 2 * shown && h('button', { 'data-op': 'all-fields', onclick: () => setParams({ entry: id }) }, `Show ${plural(fields.length / 2 - shown, 'more field')}`)];
 }
 
 // readGroup fetches the next consumer group. An export line holds at most 1,000 of a group's pending entries, and further
@@ -56,13 +61,13 @@ async function readGroup(key, after) {
 // sections describes the tables of the page. kind is the collection that a key must have for the table to appear. In a
 // table that can be edited, item returns a row's name and its value or score.
 const sections = [
-  { kind: 'set', title: 'Set', unit: 'member', heads: ['Member'], read: readItems('set', (items) => items), cells: (member) => [cell(member)], item: (member) => [member] },
-  { kind: 'hash', title: 'Hash', unit: 'field', heads: ['Field', 'Value'], read: readItems('hash', Object.entries), cells: ([name, value]) => [cell(fieldName(name)), cell(value)], item: ([name, value]) => [fieldName(name), value] },
-  { kind: 'zset', title: 'Sorted set', unit: 'member', heads: ['Member', 'Score'], read: readItems('zset', (items) => items, '&by=score'), cells: (m) => [cell(m.item), m.score], item: (m) => [m.item, m.score] },
+  { kind: 'set', title: 'Set', unit: 'member', heads: ['Member'], read: readItems('set'), cells: (member) => [cell(member)], item: (member) => [member] },
+  { kind: 'hash', title: 'Hash', unit: 'field', heads: ['Field', 'Value'], read: readItems('hash'), cells: ([name, value]) => [cell(fieldName(name)), cell(value)], item: ([name, value]) => [fieldName(name), value] },
+  { kind: 'zset', title: 'Sorted set', unit: 'member', heads: ['Member', 'Score'], read: readItems('zset', '&by=score'), cells: (m) => [cell(m.item), m.score], item: (m) => [m.item, m.score] },
   { kind: 'list', title: 'List', heads: ['Index', 'Element'], read: readLines('list', ({ list }) => list.elements.map((e, i) => [list.index + i, e])), cells: ([i, e]) => [String(i), cell(e)] },
-  { kind: 'stream', title: 'Stream', heads: ['ID', 'Fields'], read: readLines('stream', ({ stream }) => stream.entries ?? []), cells: (e) => [e.id, entryFields(e.fields)] },
+  { kind: 'stream', title: 'Stream', heads: ['ID', 'Fields'], read: readLines('stream', ({ stream }) => stream.entries ?? []), cells: (e) => [e.id, entryFields(e)] },
   {
-    kind: 'stream', title: 'Consumer groups', heads: ['Group', 'Last delivered ID', 'Consumers', 'Pending entries'], read: readGroup,
+    kind: 'stream', param: 'groups', title: 'Consumer groups', heads: ['Group', 'Last delivered ID', 'Consumers', 'Pending entries'], read: readGroup,
     cells: (g) => [cell(g.name), g.last_delivered_id, count(g.consumers?.length ?? 0), g.pending],
   },
 ];
@@ -77,17 +82,23 @@ export async function countItems(key, kind) {
   return (next === undefined ? '' : 'at least ') + (kind === 'list' ? plural(rows.length, 'element') : plural(rows.length, 'entry', 'entries'));
 }
 
-// openCollections starts to fetch the collections of the given kinds. It keeps those that are in the list opened, so
-// that the user does not lose their place.
+// openCollections prepares the tables for the collections of the given kinds. It keeps those that are in the list opened, so
+// that they are not fetched again.
 export function openCollections(key, kinds, opened, redraw) {
   return sections.filter((s) => kinds.has(s.kind)).map((section) => {
     const found = opened.find((c) => c.section === section);
     if (found) return found;
     const collection = { section, path: `${key.bucket}/${key.name}` };
-    collection.pager = new Pager(async (after) => {
-      if (section.unit && after === undefined) collection.size = await countItems(key, section.kind);
+    collection.pager = new Pager(section.param ?? section.kind, async (after) => {
+      if (section.unit && (after === '' || !collection.size)) collection.size = await countItems(key, section.kind);
       return section.read(key, after);
     }, redraw);
+    collection.reload = () => {
+      collection.size = '';
+      return collection.pager.load();
+    };
+    collection.fetchItem = async (name) => (
+      (await fetchItems(section.kind, key, `${section.kind === 'hash' ? 'field' : 'item'}=${percentEncode(name)}`)).rows.map(section.item)[0]);
     return collection;
   });
 }
@@ -114,11 +125,9 @@ export async function fetchValues(key) {
 
 const expiryText = (time) => `in ${duration((new Date(time) - Date.now()) / 1000)}, at ${new Date(time).toLocaleString()}`;
 
-// previewValue indents JSON if the whole value fits into the preview.
-function previewValue(data) {
-  const indented = data.length <= 2000 && formatJSON(textOf(data) ?? '');
-  return indented ? h('pre', {}, indented) : preview(data);
-}
+// labelValues returns the label of each of a key's values, by which it is shown whole or downloaded.
+export const labelValues = (path, values) => values.map((_, i) => (
+  { id: `value${i + 1}`, file: decodeName(path.slice(path.indexOf('/') + 1)).slice(0, 100) + (values.length > 1 ? `.value${i + 1}` : '') }));
 
 function describeValue(value, keyExpires) {
   const text = (json) => json && printable(bytesOf(json));
@@ -134,9 +143,10 @@ export function valuesCard(path, { values, expires, absent, error }) {
   if (absent) return h('section', { class: 'card', id: 'contents' }, h('p', { class: 'muted' }, 'This key does not exist. It was never written, was deleted or has expired.'));
   const expiry = expires ? `The key expires ${expiryText(expires)}.` : 'The key has no TTL.';
   if (values.length === 0) return h('p', { class: 'muted', id: 'contents' }, expiry);
+  const labels = labelValues(path, values);
   return h('section', { class: 'card stack', id: 'contents' },
     h('div', { class: 'head' }, h('h2', {}, values.length > 1 ? `${values.length} siblings` : 'Value'), h('span', { class: 'muted' }, expiry)),
-    values.length > 1 ? buildComparison(values, values.map((v) => describeValue(v, expires)))
-      : h('div', { class: 'values' }, h('article', {}, previewValue(values[0].data), describeValue(values[0], expires))),
+    values.length > 1 ? buildComparison(values, labels, values.map((v) => describeValue(v, expires)))
+      : h('div', { class: 'values' }, h('article', {}, preview(values[0].data, maxValue, labels[0]), describeValue(values[0], expires))),
     values.length > 1 && h('p', {}, h('a', { href: `#/siblings/${path}` }, 'Resolve these siblings')));
 }

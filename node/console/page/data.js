@@ -3,25 +3,29 @@ import { Feed, get } from './api.js';
 import { countItems, nameKind } from './contents.js';
 import { bytes, count, duration, h, plural } from './dom.js';
 import { deletionCards, isDeleting, startDeletion } from './drop.js';
-import { checkAddressable, decodeKeyPath, parseTyped, percentEncode, printable, shellQuote, splitPath } from './names.js';
-import { Pager, pageControls, pageSize, silentNodes, table } from './table.js';
+import { buildIndexCard, buildQueryForm, findQueriedIndex, formatQuery, loadIndexes, needsGroup, previewField } from './indexes.js';
+import { checkAddressable, decodeName, parseTyped, percentEncode, printable, shellQuote, shortenName, splitPath } from './names.js';
+import { getNumberParam, getParam, route, setParams } from './route.js';
+import { encodeCursor, Pager, pageControls, pageSize, silentNodes, table } from './table.js';
 import { bytesOf } from './value.js';
 
 export const title = 'Data';
 
 const buckets = new Feed(10, get);
-let bucketOffset = 0;
-let listing = { path: '', visit: 0, pager: null };
+let listing = { id: '', pager: null };
 
-async function fetchKeys(bucket, prefix, after) {
+async function fetchKeys(bucket, query, after) {
   checkAddressable(bucket);
-  const { entries = [], next } = await get(`/kv/${bucket}?include=metadata&limit=${2 * pageSize}&prefix=${prefix}&after=${percentEncode(bytesOf(after ?? ''))}`);
-  return { rows: entries.map((entry) => ({ holds: [], ...entry, key: bytesOf(entry.key) })), next };
+  const { entries = [], next } = await get(`/kv/${bucket}?${query}&limit=${2 * pageSize}${after && `&after=${after}`}`);
+  return { rows: entries.map((entry) => ({ holds: [], values: [], ...entry, key: bytesOf(entry.key) })), next: encodeCursor(next) };
 }
 
-// refreshListing is called after the user has changed a key, so that they do not return to an outdated page of the list.
-export function refreshListing() {
-  if (listing.pager?.offset > 0) listing.pager.refresh();
+// openListing returns the pager for the keys that the address selects, either by their prefix or with an index.
+function openListing(bucket, prefix, redraw) {
+  const query = formatQuery() ? `${formatQuery()}&include=values` : `prefix=${prefix}&include=metadata`;
+  const id = `${route.visit} ${query}`;
+  if (listing.id !== id) listing = { id, pager: new Pager('page', (after) => fetchKeys(bucket, query, after), redraw) };
+  return listing.pager;
 }
 
 let isCounting = false;
@@ -44,25 +48,16 @@ function describeKey(bucket, { key, values, holds, counts, expires }) {
   if (values.length > 0) {
     types.unshift(values.length > 1 ? h('a', { href: `#/siblings/${path}` }, `${values.length} siblings`)
       : ['value', values[0].content_type && h('small', { class: 'muted name' }, ` ${printable(bytesOf(values[0].content_type)).split(';')[0]}`)]);
-    sizes.unshift(bytes(values.reduce((sum, v) => sum + v.length, 0)));
+    sizes.unshift(bytes(values.reduce((sum, v) => sum + (v.length ?? bytesOf(v.data ?? '').length), 0)));
   }
   const left = (new Date(expires) - Date.now()) / 1000;
-  return [h('a', { class: 'name', href: `#/key/${path}` }, printable(key)), types.map((type, i) => [i > 0 && ', ', type]), sizes.join(', '),
+  return [h('a', { class: 'name', href: `#/key/${path}`, title: printable(key) }, shortenName(printable(key))), types.map((type, i) => [i > 0 && ', ', type]), sizes.join(', '),
     expires ? h('span', { title: new Date(expires).toLocaleString() }, left > 0 ? duration(left) : 'expired') : h('span', { class: 'muted' }, 'none')];
 }
 
-// hasListing reports whether the keys that were last listed still apply. A user who returns from a key keeps their place
-// in the list, but the first page is always listed again.
-const hasListing = (state) => listing.path === state.route[1] && (listing.visit === state.visit || listing.pager.offset > 0);
-
-export async function load(state) {
-  const path = state.route[1];
-  const [bucket, prefix] = splitPath(path);
-  if (bucket) {
-    const pager = hasListing(state) ? listing.pager : new Pager((after) => fetchKeys(bucket, prefix, after), state.draw);
-    listing = { path, visit: state.visit, pager };
-  }
-  await buckets.update('/buckets?usage=true');
+export function load() {
+  const [bucket] = splitPath(route.path);
+  return Promise.all([buckets.update('/buckets?usage=true'), bucket && loadIndexes(bucket)]);
 }
 
 const approximately = (usage) => (usage.exact ? '' : '~');
@@ -78,15 +73,19 @@ function propertiesOf(b) {
     ...['n', 'r', 'w', 'ttl', 'home_zone', 'reap_after'].map((name) => b[name] && `${name}=${b[name]}`)].filter(Boolean).join(', ');
 }
 
-function bucketsCard(state) {
+function bucketsCard() {
   return h('section', { class: 'card', id: 'buckets' }, buckets.view(({ buckets: all, silent }) => {
-    if (bucketOffset >= all.length) bucketOffset = 0;
+    const offset = getNumberParam('offset') < all.length ? getNumberParam('offset') : 0;
+    const shown = all.slice(offset, offset + pageSize);
     return [
       all.length === 0 ? h('p', { class: 'muted' }, 'There are no buckets that you may read. A bucket appears when its first key is written.') : [
-        table(['Bucket', 'Keys', 'Size', 'Properties'], all.slice(bucketOffset, bucketOffset + pageSize).map((b) => [
+        table(['Bucket', 'Keys', 'Size', 'Properties'], shown.map((b) => [
           h('a', { class: 'name', href: `#/data/${b.bucket}` }, b.bucket), approximately(b.usage) + count(b.usage.keys), sizeOf(b), propertiesOf(b),
         ])),
-        all.length > pageSize && pageControls({ offset: bucketOffset, known: all.length, move: (offset) => { bucketOffset = offset; state.draw(); } }),
+        all.length > pageSize && pageControls({
+          param: 'offset', offset, shown: shown.length, total: all.length,
+          previous: offset > 0 ? Math.max(0, offset - pageSize) : undefined, next: offset + pageSize < all.length ? offset + pageSize : undefined,
+        }),
         h('p', { class: 'muted note' }, all.some((b) => !b.usage.exact) && 'A ~ before a number marks an estimate from a sample. ',
           'The size counts names and values once, so it differs from the space on disk.'),
       ],
@@ -103,7 +102,7 @@ function prefixForm(bucket, prefix) {
   };
   return h('form', { class: 'search', onsubmit: submit, role: 'search' },
     h('div', { 'data-keep': true, 'data-key': `${bucket}/${prefix}` },
-      h('label', {}, 'Prefix ', h('input', { name: 'prefix', value: decodeKeyPath(prefix), size: 24, spellcheck: 'false', autocapitalize: 'off' })),
+      h('label', {}, 'Prefix ', h('input', { name: 'prefix', value: decodeName(prefix), size: 24, spellcheck: 'false', autocapitalize: 'off' })),
       h('button', { class: 'main' }, 'List')));
 }
 
@@ -125,31 +124,39 @@ function commandsCard(nodes, bucket, prefix) {
 
 function bucketView(state, bucket, prefix) {
   const entry = buckets.value?.buckets.find((b) => b.bucket === bucket);
-  const pager = hasListing(state) ? listing.pager : null;
+  const pager = openListing(bucket, prefix, state.draw);
+  const [isQuery, index] = [formatQuery() !== '', findQueriedIndex()];
+  const lacksGroup = needsGroup(bucket) && !getParam('group');
+  const { page, path } = route;
   const onEnd = () => {
     buckets.expire();
-    listing.path = '';
+    listing.id = '';
+    if (route.page === page && route.path === path && getParam('page')) setParams({ page: '' }); // the rows before this page are gone
     state.draw();
     state.refresh();
   };
   const remove = () => startDeletion({ bucket, prefix, estimate: prefix ? undefined : entry?.usage.keys, redraw: state.draw, onEnd });
   const showKeys = (entries) => {
     countNextKey(bucket, entries, state.draw);
-    return table(['Key', 'Type', 'Size', 'TTL'], entries.map((e) => describeKey(bucket, e)));
+    return table(['Key', 'Type', 'Size', 'TTL'].toSpliced(1, 0, ...(index ? [index.json] : [])),
+      entries.map((e) => describeKey(bucket, e).toSpliced(1, 0, ...(index ? [previewField(index, e.values)] : []))));
   };
   return [
-    h('div', { class: 'head' }, h('h1', { class: 'name' }, h('a', { href: '#/data' }, 'Buckets'), ' / ', decodeKeyPath(bucket)),
+    h('div', { class: 'head' }, h('h1', { class: 'name' }, h('a', { href: '#/data' }, 'Buckets'), ' / ', decodeName(bucket)),
       entry && h('span', { class: 'muted' }, `${approximately(entry.usage)}${plural(entry.usage.keys, 'key')}, ${approximately(entry.usage)}${bytes(entry.usage.bytes)}; ${propertiesOf(entry)}`)),
-    h('div', { class: 'head' }, prefixForm(bucket, prefix),
-      h('button', { class: 'danger', 'data-op': 'delete', disabled: isDeleting(bucket) || !(pager?.rows.length > 0 || (entry && !prefix)), onclick: remove }, prefix ? 'Delete keys with this prefix …' : 'Delete bucket …')),
-    ...deletionCards(),
-    h('section', { class: 'card', id: 'keys' }, h('h2', {}, 'Keys'),
-      pager?.view(showKeys, prefix ? 'No key begins with this prefix.' : 'This bucket has no keys.')),
+    h('div', { class: 'head', hidden: isQuery }, prefixForm(bucket, prefix),
+      h('button', { class: 'danger', 'data-op': 'delete', disabled: isDeleting(bucket) || !(pager.rows.length > 0 || (entry && !prefix)), onclick: remove }, prefix ? 'Delete keys with this prefix …' : 'Delete bucket …')),
+    ...deletionCards(bucket),
+    buildIndexCard(),
+    h('section', { class: 'card', id: 'keys', 'data-key': 'keys' }, h('h2', { class: 'name' }, isQuery ? `Keys by ${decodeName(getParam('index'))}` : 'Keys'),
+      isQuery && buildQueryForm(bucket),
+      lacksGroup ? h('p', { class: 'muted' }, 'Enter a key group, such as acme for keys that begin with {acme}.')
+        : pager.view(showKeys, isQuery ? 'No key matches.' : prefix ? 'No key begins with this prefix.' : 'This bucket has no keys.')),
     commandsCard(state.nodes, bucket, prefix),
   ];
 }
 
 export function view(state) {
-  const [bucket, prefix] = splitPath(state.route[1]);
-  return bucket ? bucketView(state, bucket, prefix) : [h('h1', {}, 'Buckets'), ...deletionCards(), bucketsCard(state)];
+  const [bucket, prefix] = splitPath(route.path);
+  return bucket ? bucketView(state, bucket, prefix) : [h('h1', {}, 'Buckets'), ...deletionCards(), bucketsCard()];
 }

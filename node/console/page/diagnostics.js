@@ -3,14 +3,13 @@ import { Feed, get, nodePath, request } from './api.js';
 import { runAction, showToast } from './dialog.js';
 import { clock, count, h, latency, rate } from './dom.js';
 import { joinNames, respondingMembers } from './health.js';
-import { percentEncode, printable } from './names.js';
+import { percentEncode, printable, shortenName } from './names.js';
 import { silentNodes, table } from './table.js';
 import { bytesOf } from './value.js';
 import { describeQuorum, describeWait } from './waterfall.js';
 
 const levels = ['debug', 'info', 'warn', 'error'];
 const timeout = 3000; // milliseconds; a node that hangs must not hold up the page
-const maxName = 120; // maximum number of characters shown of a key
 
 const hotKeys = new Feed(4, (path) => get(path, { timeout }));
 const slowLog = new Feed(4, (path) => get(path, { timeout }));
@@ -26,12 +25,7 @@ export function loadDiagnostics(state, node) {
   ]);
 }
 
-function keyText(bucket, key) {
-  const text = printable(bytesOf(key));
-  return `${bucket}/${text.length > maxName ? `${text.slice(0, maxName)} …` : text}`;
-}
-
-export const keyLink = (bucket, key) => h('a', { class: 'name', href: `#/key/${bucket}/${percentEncode(bytesOf(key))}` }, keyText(bucket, key));
+export const keyLink = (bucket, key) => h('a', { class: 'name', href: `#/key/${bucket}/${percentEncode(bytesOf(key))}` }, `${bucket}/${shortenName(printable(bytesOf(key)))}`);
 
 function hotKeysCard() {
   return h('section', { class: 'card wide', id: 'hotkeys' }, h('h2', {}, 'Hot keys', h('small', {}, 'estimated from samples of the last minute')),

@@ -3,9 +3,18 @@ import { h } from './dom.js';
 const dialog = document.getElementById('confirmation');
 const toast = document.getElementById('toast');
 
+let cancel = () => {}; // answers the open confirmation, if there is one
+
+// closeDialog closes any open dialog, as if the user had canceled it.
+export function closeDialog() {
+  cancel();
+  dialog.close();
+}
+
 // confirmAction shows a modal dialog, and resolves to true if the user confirms. text should name the data that would be lost.
 // If name is given, the user must type it first.
 export function confirmAction(title, text, confirmLabel, name) {
+  closeDialog();
   return new Promise((resolve) => {
     const closeWith = (value) => () => { dialog.close(); resolve(value); };
     const confirm = h('button', { class: 'danger', disabled: name !== undefined, onclick: closeWith(true) }, confirmLabel);
@@ -19,7 +28,8 @@ export function confirmAction(title, text, confirmLabel, name) {
         h('button', { autofocus: true, onclick: closeWith(false) }, 'Cancel'),
         confirm),
     );
-    dialog.oncancel = () => resolve(false);
+    cancel = () => resolve(false);
+    dialog.oncancel = cancel;
     dialog.showModal();
   });
 }
@@ -51,6 +61,7 @@ export const buildActionButton = (props, label, action) => h('button', { ...prop
 // promptFields shows a modal form with an input for each field, and calls store with their texts. If that fails, the form
 // stays open and shows the error.
 export function promptFields(title, fields, store) {
+  closeDialog();
   const inputs = fields.map(({ value, readonly }) => h('input', { value, readonly, autofocus: !readonly, size: 40, autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' }));
   const problem = h('p', { class: 'hint note', role: 'alert' });
   const button = h('button', { class: 'main' }, 'Store');

@@ -6,31 +6,44 @@
  * @typedef {{ same: boolean, parts: string[][] }} Block
  */
 
+const maxComparisons = 20_000_000; // in one search; repetitive sequences need many even for few edits
+
 /**
- * matchItems finds a longest common subsequence, and maps its positions in a to those in b. If that would take more than
- * maxSteps, it matches only the common beginning and end.
+ * matchItems finds a longest common subsequence with Myers' algorithm, and maps its positions in a to those in b. If the
+ * sequences differ by more than maxEdits insertions and removals, it matches only their common beginning and end.
  * @param {string[]} a
  * @param {string[]} b
- * @param {number} maxSteps
+ * @param {number} maxEdits
  * @returns {Map<number, number>}
  */
-function matchItems(a, b, maxSteps) {
+function matchItems(a, b, maxEdits) {
   const matches = new Map();
   let [start, endA, endB] = [0, a.length, b.length];
   for (; start < endA && start < endB && a[start] === b[start]; start++) matches.set(start, start);
   while (start < endA && start < endB && a[endA - 1] === b[endB - 1]) matches.set(--endA, --endB);
-  const [n, m] = [endA - start, endB - start];
-  if (n * m > maxSteps) return matches;
-  const longest = Array.from({ length: n + 1 }, () => new Uint16Array(m + 1)); // for the items from i and j on
-  for (let i = n - 1; i >= 0; i--) {
-    for (let j = m - 1; j >= 0; j--) {
-      longest[i][j] = a[start + i] === b[start + j] ? longest[i + 1][j + 1] + 1 : Math.max(longest[i + 1][j], longest[i][j + 1]);
+  // ends[edits][removals] is the furthest position in a that so many edits reach, if so many of them remove an item from a.
+  /** @type {Int32Array[]} */
+  const ends = [];
+  /** @type {(edits: number, removals: number) => boolean} */
+  const isRemoval = (edits, removals) => removals > 0 && (removals === edits || ends[edits - 1][removals - 1] >= ends[edits - 1][removals]);
+  /** @type {(edits: number, removals: number) => number} */
+  const findStart = (edits, removals) => {
+    if (edits === 0) return start;
+    return isRemoval(edits, removals) ? ends[edits - 1][removals - 1] + 1 : ends[edits - 1][removals];
+  };
+  for (let edits = 0, comparisons = 0; edits <= maxEdits && comparisons < maxComparisons; edits++) {
+    ends.push(new Int32Array(edits + 1));
+    for (let removals = 0; removals <= edits; removals++) {
+      const shift = edits - 2 * removals; // from a position in a to that in b
+      let i = findStart(edits, removals);
+      for (; i < endA && i + shift < endB && a[i] === b[i + shift]; i++) comparisons++;
+      ends[edits][removals] = i;
+      if (i < endA || i + shift < endB) continue;
+      for (let e = edits, r = removals; e >= 0; r -= Number(isRemoval(e--, r))) {
+        for (let j = findStart(e, r); j < ends[e][r]; j++) matches.set(j, j + e - 2 * r);
+      }
+      return matches;
     }
-  }
-  for (let i = 0, j = 0; i < n && j < m;) {
-    if (a[start + i] === b[start + j]) matches.set(start + i++, start + j++);
-    else if (longest[i + 1][j] >= longest[i][j + 1]) i++;
-    else j++;
   }
   return matches;
 }
@@ -38,12 +51,12 @@ function matchItems(a, b, maxSteps) {
 /**
  * alignSequences cuts sequences into blocks that all of them share, and the blocks in between.
  * @param {string[][]} sequences
- * @param {number} maxSteps limits the work; beyond it, shared items may be reported as different
+ * @param {number} maxEdits limits the work; if two sequences differ in more items, shared items may be reported as different
  * @param {(item: string) => string} normalize returns the part of an item that is compared
  */
-export function alignSequences(sequences, maxSteps, normalize = (item) => item) {
+export function alignSequences(sequences, maxEdits, normalize = (item) => item) {
   const compared = sequences.map((items) => items.map(normalize));
-  const matches = compared.map((items) => matchItems(compared[0], items, maxSteps / sequences.length));
+  const matches = compared.map((items) => matchItems(compared[0], items, maxEdits));
   /** @type {Block[]} */
   const blocks = [];
   let starts = sequences.map(() => 0);

@@ -93,4 +93,5 @@ function jobCard(job) {
     job.failures.map((f) => h('p', { class: 'name' }, `${printable(bytesOf(f.key))}: ${f.error}`)));
 }
 
-export const deletionCards = () => [...jobs.values()].map(jobCard);
+// deletionCards shows the deletion in one bucket, or else those in all buckets.
+export const deletionCards = (bucket) => [...jobs.values()].filter((job) => !bucket || job.bucket === bucket).map(jobCard);

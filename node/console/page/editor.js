@@ -83,7 +83,7 @@ export class Editor {
   view(label, ...buttons) {
     const rows = Math.max(4, this.initial.split('\n', 20).length + 1);
     return h('form', { class: 'editor', oninput: this.readForm.bind(this), onsubmit: this.submitForm.bind(this) },
-      h('div', { 'data-keep': true, 'data-key': this.id },
+      h('div', { 'data-keep': true, 'data-key': `${this.id} ${label}` },
         h('label', {}, label, h('textarea', { name: 'text', rows, spellcheck: 'false', autocapitalize: 'off' }, this.text)),
         h('label', {}, 'Content type', h('input', { name: 'type', value: this.contentType, spellcheck: 'false', autocapitalize: 'off' }))),
       h('div', { role: 'alert' }, this.error && h('p', { class: 'notice bad' }, this.error)),

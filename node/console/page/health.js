@@ -1,9 +1,19 @@
 // Pure functions that derive the health of the nodes and of the cluster from the response of /nodes.
-import { plural } from './dom.js';
+import { duration, plural } from './dom.js';
 
 const byName = new Intl.Collator('en', { numeric: true });
 
 export const compareNames = (a, b) => byName.compare(a.name, b.name);
+
+// addPendingHints gives each node the field missed: the writes that other nodes keep for it as hints.
+export function addPendingHints(state) {
+  const hints = state.nodes.flatMap((n) => n.repairs?.hints ?? []);
+  for (const node of state.nodes) {
+    node.missed = hints.filter((hint) => hint.node === node.name)
+      .reduce((sum, hint) => ({ count: sum.count + hint.count, bytes: sum.bytes + hint.bytes }), { count: 0, bytes: 0 });
+  }
+  return state;
+}
 
 // nodeStatus returns a node's status level (ok, warn, bad or off) and a short label for it.
 export function nodeStatus(node) {
@@ -12,7 +22,8 @@ export function nodeStatus(node) {
   if (!node.member) return { level: 'off', word: 'not a member' };
   if (node.problems?.length) return { level: 'bad', word: 'not ready' };
   if (node.store !== 'ok') return { level: 'bad', word: node.store === 'full' ? 'disk full' : node.store };
-  if (node.repairs?.standing.fallen) return { level: 'warn', word: 'catching up' };
+  if (node.repairs?.standing.rebuild) return { level: 'warn', word: 'rebuilding' };
+  if (node.repairs?.standing.fallen || node.missed.count > 0) return { level: 'warn', word: 'catching up' };
   if (node.repairs?.unstable_homes) return { level: 'warn', word: 'homes keep changing' };
   if (node.warnings?.length || node.clock_off_seconds) return { level: 'warn', word: 'has warnings' };
   return { level: 'ok', word: 'up' };
@@ -22,6 +33,8 @@ export const membersOf = (state) => state.nodes.filter((n) => n.member);
 
 export const respondingMembers = (state) => membersOf(state).filter((n) => n.silent === undefined).sort(compareNames);
 
+export const silentMembers = (state) => membersOf(state).filter((n) => n.silent !== undefined).sort(compareNames);
+
 // replicaCounts returns the number of replicas that each partition should have, and the size of a quorum.
 export function replicaCounts(state) {
   const full = Math.min(state.n, membersOf(state).length);
@@ -30,12 +43,20 @@ export function replicaCounts(state) {
 
 export const joinNames = (names) => names.length < 2 ? names.join('') : `${names.slice(0, -1).join(', ')} and ${names.at(-1)}`;
 
+// describeComparison says when anti-entropy last proved the replicas equal. A replica can lack writes for which no hint exists.
+export function describeComparison(state) {
+  const ages = membersOf(state).filter((n) => n.partitions > 0).map((n) => n.repairs?.oldest_clean_seconds ?? Infinity);
+  return ages.includes(Infinity) ? 'Anti-entropy has not yet confirmed that all replicas are equal.'
+    : `Anti-entropy has found all replicas equal within the last ${duration(Math.max(1, ...ages))}.`;
+}
+
 // clusterHealth summarizes the cluster's health as a status level, a title and an explanation.
-export function clusterHealth(state) {
+export function clusterHealth(state, isStale) {
+  if (isStale) return { level: 'off', title: 'The cluster’s health is unknown', text: `There is no current report from ${state.node}.` };
   if (!state.copies) return { level: 'warn', title: 'The cluster has not formed yet', text: `${state.node} is waiting for the other nodes, or to be added to the cluster.` };
   const { full, quorum } = replicaCounts(state);
   const unserved = state.copies.slice(0, quorum).reduce((a, b) => a + b, 0);
-  const down = membersOf(state).filter((n) => n.silent !== undefined).map((n) => n.name);
+  const down = silentMembers(state).map((n) => n.name);
   const title = down.length > 0 && `${down.length > 4 ? plural(down.length, 'node') : joinNames(down)} ${down.length === 1 ? 'is' : 'are'} not responding`;
   if (unserved > 0) {
     return {
@@ -48,9 +69,11 @@ export function clusterHealth(state) {
     return { level: 'warn', title, text: state.copies[quorum] > 0 && quorum < full ? `${served} If one more node fails, some keys may become unavailable.` : served };
   }
   if (state.copies.slice(0, full).some((n) => n > 0)) return { level: 'warn', title: 'Some replicas are catching up', text: served };
+  const missed = membersOf(state).reduce((sum, n) => sum + n.missed.count, 0);
+  if (missed > 0) return { level: 'warn', title: 'Some replicas are catching up', text: `The replicas still lack ${plural(missed, 'write')}, which other nodes hold as hints. ${served}` };
   if (state.nodes.some((n) => n.member && nodeStatus(n).level !== 'ok')) return { level: 'warn', title: 'A node needs attention', text: served };
   if (findingsOf(state).some((f) => f.level === 'warn' || f.level === 'bad')) return { level: 'warn', title: 'Something needs attention', text: served };
-  return { level: 'ok', title: 'The cluster is healthy', text: `${plural(membersOf(state).length, 'node')} up. Every partition has ${full === 1 ? 'its replica' : `all ${full} replicas`} in sync.` };
+  return { level: 'ok', title: 'The cluster is healthy', text: `${plural(membersOf(state).length, 'node')} up${full === 1 ? '.' : ', and no hints pending.'}` };
 }
 
 const levels = { FAIL: 'bad', WARN: 'warn', ok: 'ok' };

@@ -9,6 +9,10 @@ const nodes = new Map(); // each node's samples, oldest first, by node name
 // nodesWithRedis holds the names of the nodes that report the activity on a Redis port.
 export const nodesWithRedis = new Set();
 
+let reporting = new Set(); // the names of the nodes in the last response
+
+export const isReporting = (name) => reporting.has(name);
+
 export const historyFeed = new Feed(sampleInterval, fetchHistory);
 
 // sampleAt returns the sample with index i from a node's history.
@@ -23,10 +27,13 @@ const sampleAt = (h, i) => ({
 });
 
 async function fetchHistory() {
-  const last = [...nodes.values()].map((samples) => samples.at(-1)?.time ?? 0);
+  const last = [...reporting].map((name) => nodes.get(name).at(-1)?.time ?? 0);
   // The nodes' clocks may differ, so request an overlapping range and drop the duplicate samples.
   const after = last.length > 0 ? Math.max(0, Math.min(...last) - 2 * sampleInterval) : 0;
-  const response = await get(after > 0 ? `/history?after=${after}` : '/history');
+  let response = await get(`/history?after=${after}`);
+  // A node that was unreachable may have older samples too.
+  if (after > 0 && !Object.keys(response.nodes).every(isReporting)) response = await get('/history');
+  reporting = new Set(Object.keys(response.nodes));
   for (const [name, h] of Object.entries(response.nodes)) {
     if (h.redis) nodesWithRedis.add(name);
     const samples = nodes.get(name) ?? [];
@@ -36,9 +43,6 @@ async function fetchHistory() {
     });
     nodes.set(name, samples.filter((s) => s.time > (samples.at(-1)?.time ?? 0) - hour));
   }
-  // A node that has stopped reporting keeps its samples. Advance its last timestamp, so that it does not hold back
-  // the start of the next request.
-  for (const [name, samples] of nodes) if (!(name in response.nodes) && samples.length > 0) samples.at(-1).time = Math.max(samples.at(-1).time, after + sampleInterval);
 }
 
 // combine sums the samples of one time interval, which are grouped by node. Of a gauge, only each node's latest value counts.
@@ -59,11 +63,13 @@ function combine(time, byNode) {
 }
 
 // aggregate sums the samples of the named node, or of all nodes if name is empty, into about maxBins time intervals.
+// An interval with the field isGap stands for a time without samples.
 export function aggregate(name, maxBins) {
   const chosen = name ? [nodes.get(name) ?? []] : [...nodes.values()];
   const all = chosen.flat();
   if (all.length === 0) return { from: 0, to: 1, size: sampleInterval, list: [] };
-  const to = Math.max(...all.map((s) => s.time));
+  const isSilent = name && !isReporting(name);
+  const to = Math.max(...(isSilent ? [...nodes.values()] : chosen).map((samples) => samples.at(-1)?.time ?? 0));
   const first = Math.min(...all.map((s) => s.time));
   const from = Math.min(first, to - 300);
   const size = sampleInterval * Math.max(1, Math.ceil((to - from) / sampleInterval / maxBins));
@@ -79,8 +85,12 @@ export function aggregate(name, maxBins) {
   const list = [...byTime].sort(([a], [b]) => a - b).map(([time, byNode]) => combine(time, byNode.values()));
   // Drop the last interval, which is incomplete and would look like a dip in the chart.
   if (list.length > 2) list.pop();
-  return { from, to, size, list };
+  const withGaps = list.flatMap((bin, i) => (list[i + 1]?.time > bin.time + 2 * size ? [bin, { time: bin.time + size, isGap: true }] : bin));
+  return { from, to, size, list: isSilent ? [...withGaps, { time: to, isGap: true }] : withGaps };
 }
+
+// pointsOf returns a chart's points for the result of aggregate.
+export const pointsOf = (history, valueOf) => history.list.map((bin) => [bin.time, bin.isGap ? null : valueOf(bin)]);
 
 export const total = (counts) => counts.reduce((a, b) => a + (b ?? 0), 0);
 

@@ -5,13 +5,15 @@ import { buildEditorCard, buildKeyActions } from './edit.js';
 import { joinNames } from './health.js';
 import { statusIcon } from './icons.js';
 import { checkAddressable, decodeKeyPath, parseTyped, percentEncode, splitPath } from './names.js';
+import { preview } from './preview.js';
 import { drawKeyRing } from './ring.js';
+import { route } from './route.js';
 import { buildTraceCard } from './trace.js';
-import { decodeBase64, preview } from './value.js';
+import { decodeBase64 } from './value.js';
 
 export const title = 'Key';
 
-let shown = { path: '', visit: 0, explanation: null, records: new Map(), fingerprint: '', contents: {}, collections: [] };
+let shown = { visit: -1, explanation: null, records: new Map(), fingerprint: '', contents: {}, collections: [] };
 
 const fingerprintOf = (explanation) => explanation.preference.map((p) => [p.node, p.alive, p.hash, p.error].join()).join(';');
 
@@ -30,11 +32,11 @@ async function fetchRecords(path, explanation) {
 const hasExpired = (time) => Boolean(time) && new Date(time) < Date.now();
 
 export async function load(state) {
-  const [bucket, name] = splitPath(state.route[1]);
+  const [bucket, name] = splitPath(route.path);
   if (bucket && !name) location.replace(`#/data/${bucket}`);
   if (!name) return;
   [bucket, name].forEach(checkAddressable);
-  const [path, { visit }] = [`${bucket}/${name}`, state];
+  const [path, { visit }] = [`${bucket}/${name}`, route];
   const explanation = await get(`/explain/${path}`);
   const kinds = new Set(explanation.preference.flatMap((p) => p.collections ?? []).filter((c) => c.records > 0 && !c.expired).map((c) => c.kind));
   const fingerprint = `${fingerprintOf(explanation)} ${[...kinds]}`;
@@ -44,7 +46,7 @@ export async function load(state) {
     [records, contents] = await Promise.all([fetchRecords(path, explanation), fetchValues({ bucket, name })]);
   }
   const collections = openCollections({ bucket, name }, kinds, same ? shown.collections : [], state.draw);
-  shown = { path, visit, explanation, records, fingerprint, contents, collections };
+  shown = { visit, explanation, records, fingerprint, contents, collections };
 }
 
 const dotOf = (dot) => `${dot.actor}:${dot.counter}`;
@@ -74,7 +76,9 @@ function versionCell(column, dot) {
 
 function siblingLabel(s) {
   if (s.kind !== 'value') return h('span', { class: 'muted' }, kinds[s.kind] ?? s.kind);
-  return s.value === undefined ? h('span', { class: 'muted' }, 'a value') : preview(decodeBase64(s.value), 120);
+  if (s.value === undefined) return h('span', { class: 'muted' }, 'a value');
+  s.data ??= decodeBase64(s.value); // a large value is too slow to decode for each draw
+  return preview(s.data, 120);
 }
 
 // collectionRows shows how many records each node stores for each collection. A list or stream packs many elements into one.
@@ -143,12 +147,12 @@ function searchForm(path) {
 }
 
 export function view(state) {
-  const [bucket, name] = splitPath(state.route[1]);
+  const [bucket, name] = splitPath(route.path);
   const path = name && `${bucket}/${name}`;
   const head = [h('div', { class: 'head' }, h('h1', {}, 'Key'), path && h('a', { class: 'name', href: `#/data/${bucket}` }, `All keys in ${decodeKeyPath(bucket)}`)),
-    h('div', { class: 'head' }, searchForm(path), path && shown.path === path && buildKeyActions(state, path, shown.contents))];
+    h('div', { class: 'head' }, searchForm(path), shown.visit === route.visit && buildKeyActions(state, path, shown.contents))];
   if (!path) return [...head, h('p', { class: 'muted' }, 'Shows a key’s values and collections, and which versions each replica has. Type \\xFF for a byte that is not text.')];
-  if (shown.path !== path) return [...head, !state.pageError && h('p', { class: 'muted' }, 'Querying the replicas …')];
+  if (shown.visit !== route.visit) return [...head, !state.pageError && h('p', { class: 'muted' }, 'Querying the replicas …')];
   const columns = columnsOf(shown);
   const differ = shown.explanation.collections_differ ?? [];
   const { level, text } = summary(columns, differ);

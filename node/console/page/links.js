@@ -1,8 +1,9 @@
 // @ts-check
 // The Cluster page's card for links to other clusters. The doctor's findings give the reasons and remedies.
 import { duration, h } from './dom.js';
+import { silentMembers } from './health.js';
 import { statusIcon } from './icons.js';
-import { table } from './table.js';
+import { buildMissingNotes, table } from './table.js';
 
 // maxLag is the lag in seconds above which "starling doctor" warns.
 const maxLag = 60;
@@ -24,12 +25,12 @@ function describeState(reports, lag) {
   return [lag > maxLag ? 'warn' : 'ok', reports.some((r) => r.behind > 0) ? 'catching up' : 'active'];
 }
 
-/** @param {Report[]} reports */
-function buildRow(reports) {
+/** @type {(reports: Report[], isPartial: boolean) => unknown[]} */
+function buildRow(reports, isPartial) {
   const lag = Math.max(...reports.map((r) => r.lag_seconds));
   const [level, label] = describeState(reports, lag);
   const lagText = lag < 10 ? `${lag.toFixed(1)} s` : duration(lag);
-  return [reports[0].bucket, reports[0].peer, [statusIcon(level), ` ${label}`], reports.some((r) => r.state === 'active') ? lagText : '–'];
+  return [reports[0].bucket, reports[0].peer, [statusIcon(isPartial ? 'warn' : level), ` ${label}`], reports.some((r) => r.state === 'active') ? lagText : '–'];
 }
 
 /** @param {{ nodes: { repairs?: { links?: Report[] } }[] }} nodes */
@@ -41,5 +42,6 @@ export function buildLinkCard(nodes) {
   }
   return byLink.size > 0 && h('section', { class: 'card', id: 'links' },
     h('h2', {}, 'Links', h('small', {}, 'from this cluster to others')),
-    table(['Bucket', 'Peer', 'State', 'Lag'], [...byLink.values()].map(buildRow)));
+    table(['Bucket', 'Peer', 'State', 'Lag'], [...byLink.values()].map((reports) => buildRow(reports, silentMembers(nodes).length > 0))),
+    buildMissingNotes(nodes));
 }

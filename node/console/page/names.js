@@ -20,18 +20,24 @@ export const parseTyped = (text) => decodeEscapes(text, /\\x([0-9a-fA-F]{2})/);
 const escapeBytes = (data) => Array.from(data, (b) => `\\x${hex(b)}`).join('');
 
 // printable returns bytes as one line of text. It writes invalid UTF-8 and control characters as \xNN, so that a name
-// cannot hide a part of itself or reverse the text around it.
+// cannot hide a part of itself or reverse the text around it. It does the same with spaces at either end, and unusual spaces.
 export function printable(data) {
-  const escape = (text) => text.replace(/[\p{C}\p{Zl}\p{Zp}]|\\(?=x[0-9a-fA-F]{2})/gu, (c) => escapeBytes(encoder.encode(c)));
+  const escape = (text) => text.replace(/^ | $|(?! )[\p{C}\p{Z}]|\\(?=x[0-9a-fA-F]{2})/gu, (c) => escapeBytes(encoder.encode(c)));
   try {
     return escape(decoder.decode(data));
   } catch {
-    return Array.from(data, (b) => (b < 32 || b > 126 || b === 92 ? escapeBytes([b]) : String.fromCharCode(b))).join('');
+    return Array.from(data, (b, i) => (b < 32 || b > 126 || b === 92 || (b === 32 && (i === 0 || i === data.length - 1)) ? escapeBytes([b]) : String.fromCharCode(b))).join('');
   }
 }
 
-// decodeKeyPath returns a percent-encoded "bucket/key" in the form that a user would type.
-export const decodeKeyPath = (path) => printable(percentDecode(path));
+// decodeName returns a percent-encoded name in the form that a user would type.
+export const decodeName = (name) => printable(percentDecode(name));
+
+// decodeKeyPath is like decodeName for "bucket/key".
+export const decodeKeyPath = (path) => path.split(/\/(.*)/s, 2).map(decodeName).join('/');
+
+// shortenName omits the middle of a long name, for a list. Similar keys usually differ at one of their ends.
+export const shortenName = (text) => text.replace(/^(.{80}).{10,}(.{40})$/su, '$1 … $2');
 
 // splitPath splits "bucket/name" from the page's address. Anyone can write such an address, so both parts are encoded
 // again before they become part of a request.

@@ -4,6 +4,7 @@ import { Feed, get } from './api.js';
 import { keyLink } from './diagnostics.js';
 import { clock, count, h, latency } from './dom.js';
 import { joinNames } from './health.js';
+import { getParam, setParams } from './route.js';
 import { silentNodes, table } from './table.js';
 
 /**
@@ -20,9 +21,8 @@ const shownEntries = 15;
 const mechanisms = { hints: 'Hint delivery', 'read-repair': 'Read repair', 'anti-entropy': 'Merkle exchange' };
 
 const feed = new Feed(1, (/** @type {string} */ kind) => get(`/repair-log?limit=${shownEntries}${kind && `&kind=${kind}`}`));
-let selectedKind = '';
 
-export const loadRepairLog = () => feed.update(selectedKind);
+export const loadRepairLog = () => feed.update(getParam('kind'));
 
 /** @param {Entry} entry */
 function describeNodes({ kind, node, peer, bucket, key, sources }) {
@@ -39,17 +39,11 @@ const buildTable = (entries) => table(['Time', 'Mechanism', 'Nodes', 'Hashes com
   formatCount(e.hashes_compared), formatCount(e.keys_sent), formatCount(e.keys_received), latency(e.microseconds / 1e6),
 ]));
 
-/** @param {{ draw: () => void, refresh: () => Promise<void> }} state */
-export function buildRepairLogCard(state) {
-  const select = (/** @type {string} */ kind) => {
-    selectedKind = kind;
-    state.draw();
-    state.refresh();
-  };
+export function buildRepairLogCard() {
   return h('section', { class: 'card wide', id: 'repair-log' },
     h('div', { class: 'head' }, h('h2', {}, 'Recent repairs'),
       h('span', { class: 'choice' }, Object.entries({ '': 'All', ...mechanisms }).map(([kind, label]) => (
-        h('button', { 'aria-pressed': String(kind === selectedKind), 'data-op': kind || 'all', onclick: () => select(kind) }, label))))),
+        h('button', { 'aria-pressed': String(kind === getParam('kind')), 'data-op': kind || 'all', onclick: () => setParams({ kind }) }, label))))),
     feed.view((/** @type {RepairLog} */ { entries, idle, silent }) => [
       entries.length > 0 ? buildTable(entries) : h('p', { class: 'muted' }, 'There were none since the nodes started.'),
       idle.length > 0 && h('details', { class: 'note' }, h('summary', {}, 'The latest Merkle exchanges that found no difference'), buildTable(idle)),

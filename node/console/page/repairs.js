@@ -3,12 +3,13 @@ import { confirmAction, runAction, showToast } from './dialog.js';
 import { chart, chartWidth } from './chart.js';
 import { rebalanceCard } from './cluster.js';
 import { ago, bytes, count, h, plural, duration } from './dom.js';
-import { compareNames, joinNames, respondingMembers } from './health.js';
+import { compareNames, joinNames, respondingMembers, silentMembers } from './health.js';
 import { statusIcon } from './icons.js';
-import { aggregate, historyFeed } from './history.js';
+import { aggregate, historyFeed, pointsOf } from './history.js';
 import { decodeKeyPath } from './names.js';
+import { buildRebuildCard } from './rebuild.js';
 import { buildRepairLogCard, loadRepairLog } from './repairlog.js';
-import { table } from './table.js';
+import { buildMissingNotes, table } from './table.js';
 
 export const title = 'Repairs';
 
@@ -53,8 +54,9 @@ function hintsSection(state, width) {
   return [
     historyFeed.view(() => chart({
       ...history, title: 'Pending hints: writes that a replica has missed', width, format: count, integer: true, cursor, onCursor,
-      lines: [{ name: 'hints', points: history.list.map((b) => [b.time, b.owed]) }],
+      lines: [{ name: 'hints', points: pointsOf(history, (b) => b.owed) }],
     })),
+    silentMembers(state.nodes).length > 0 && h('div', {}, buildMissingNotes(state.nodes)),
     pending.length > 0 && h('section', { class: 'card wide', id: 'hints' }, h('h2', {}, 'Pending hints by node'),
       table(['Target node', 'Writes', 'Size', 'Oldest', 'Held by'], pending.map((o) => [o.node, count(o.count), bytes(o.bytes), duration(o.oldest), joinNames(o.by.sort())]))),
   ];
@@ -81,7 +83,7 @@ function antiEntropyCard(state) {
     table(['Node', 'Differences found', 'Repaired', 'Read repairs', 'Last fully in sync', 'Manual repair'], reporting.map(({ name, repairs }) => [
       name, count(repairs.found), count(repairs.healed), count(repairs.read_repairs),
       repairs.oldest_clean_seconds === null ? 'not yet' : `${duration(repairs.oldest_clean_seconds)} ago`, repairProgress(repairs.run),
-    ])));
+    ])), buildMissingNotes(state.nodes));
 }
 
 const reasons = { waits: 'waiting for the node to catch up', maybe_deleted: 'may have been deleted since', not_owner: 'the node is not a replica of this key' };
@@ -99,11 +101,16 @@ function quarantineAction(state, node, record, op) {
   });
 }
 
+function describeEmptyQuarantine(nodes) {
+  if (nodes.nodes.some((n) => n.repairs?.quarantined > 0)) return 'The quarantined records have not been read yet.';
+  return `The quarantine is empty${silentMembers(nodes).length > 0 ? ' on the nodes that respond' : ''}. If a node’s disk is rolled back, its records wait here until they are restored or discarded.`;
+}
+
 function quarantineCard(state) {
   const all = [...quarantined].flatMap(([node, page]) => page.records.map((record) => ({ node, record })));
   const total = [...quarantined.values()].reduce((sum, page) => sum + page.total, 0);
   return h('section', { class: 'card wide' }, h('h2', {}, 'Quarantine'),
-    all.length === 0 ? h('p', { class: 'muted' }, 'The quarantine is empty. If a node’s disk is rolled back, its records wait here until they are restored or discarded.') : [
+    all.length === 0 ? h('p', { class: 'muted' }, describeEmptyQuarantine(state.nodes)) : [
       table(['Key', 'Node', 'Reason', 'Since', ''], all.map(({ node, record }) => [
         [decodeKeyPath(`${record.bucket}/${record.key}`), record.item_kind && h('small', {}, `${record.item_kind}: ${decodeKeyPath(record.item)}`)],
         node, reasons[record.why] ?? record.why, record.since ? ago(record.since) : '–',
@@ -111,9 +118,9 @@ function quarantineCard(state) {
           h('button', { class: 'danger', onclick: quarantineAction(state, node, record, 'discard') }, 'Discard')),
       ])),
       total > all.length && h('p', { class: 'muted' }, `Showing the first ${count(all.length)} of ${count(total)} records. To list all, run `, h('code', {}, 'starling quarantine')),
-    ]);
+    ], buildMissingNotes(state.nodes));
 }
 
 export function view(state) {
-  return [h('h1', {}, 'Repairs'), rebalanceCard(state.nodes.change), buildRepairLogCard(state), hintsSection(state, chartWidth(1)), antiEntropyCard(state), quarantineCard(state)];
+  return [h('h1', {}, 'Repairs'), buildRebuildCard(state.nodes), rebalanceCard(state.nodes.change), buildRepairLogCard(), hintsSection(state, chartWidth(1)), antiEntropyCard(state), quarantineCard(state)];
 }

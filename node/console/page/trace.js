@@ -1,14 +1,12 @@
 // @ts-check
 // The Key page's card that sends a traced read or write, and shows its timeline.
 import { get, request } from './api.js';
-import { refreshListing } from './data.js';
 import { buildActionButton, showToast } from './dialog.js';
 import { h, plural } from './dom.js';
-import { checkEditable } from './edit.js';
-import { Editor } from './editor.js';
+import { createEditor } from './edit.js';
 import { compareNames } from './health.js';
 import { statusIcon } from './icons.js';
-import { deriveValue, fetchVersion, replaceValues } from './versions.js';
+import { fetchVersion } from './versions.js';
 import { buildWaterfall, describeQuorum, describeWait, findEnd, formatTime } from './waterfall.js';
 
 /** @typedef {{ nodes: { node: string }, draw: () => void, refresh: () => Promise<void> }} State */
@@ -18,7 +16,7 @@ const maxPolls = 70; // each waits for a second, and a request lasts at most a m
 // TraceCard holds the options, the draft and the latest trace of one key.
 class TraceCard {
   options = { r: '', w: '', sloppy: '' };
-  /** @type {Editor | null} */
+  /** @type {import('./editor.js').Editor | null} */
   editor = null;
   /** @type {import('./waterfall.js').Timeline | null} */
   timeline = null;
@@ -78,19 +76,9 @@ class TraceCard {
 
   async startWrite() {
     // Without a read quorum, one replica's version is the best that the write can replace.
-    const version = await fetchVersion(this.path).catch(() => fetchVersion(this.path, '?r=1'));
-    checkEditable(version);
-    this.editor = new Editor(version.values[0], async (data, contentType) => {
-      try {
-        await replaceValues(version, deriveValue(version.values, data, contentType), {}, this.sendTraced);
-      } catch (error) {
-        if (!this.traceID) throw error;
-        if (!this.failure && error instanceof Error) showToast(error.message, true);
-      }
-      this.closeEditor(); // a failed write may have been applied too, so the next one must read the key again
-      refreshListing();
-      this.state.refresh();
-    }, this.state.draw);
+    const read = (/** @type {string} */ path) => fetchVersion(path).catch(() => fetchVersion(path, '?r=1'));
+    // A condition would add a read to the trace, and fail without a read quorum.
+    this.editor = createEditor(this.state, await read(this.path), () => this.closeEditor(), { read, send: this.sendTraced, isConditional: false });
     this.state.draw();
   }
 

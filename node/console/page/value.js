@@ -1,9 +1,7 @@
-// Decoding and display of stored values, which may contain arbitrary bytes.
-import { bytes, h } from './dom.js';
-import { printable } from './names.js';
+// Decoding of stored values, which may contain arbitrary bytes.
 
 export function decodeBase64(base64) {
-  return Uint8Array.from(atob(base64), (c) => c.charCodeAt(0));
+  return Uint8Array.fromBase64?.(base64) ?? Uint8Array.from(atob(base64), (c) => c.charCodeAt(0));
 }
 
 // bytesOf decodes the JSON form of a name or value: a string, or { base64 } if the data is not valid UTF-8.
@@ -34,22 +32,29 @@ export function parseParts(body) {
   return parts;
 }
 
-// textOf decodes bytes as UTF-8. It returns null if they are invalid or contain control characters. If the data was
-// cut, it may end in the middle of a character.
-export function textOf(data, cut = false) {
+// textOf decodes bytes as UTF-8. It returns null if they are invalid or contain control characters.
+export function textOf(data) {
   try {
-    const text = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(data, { stream: cut });
+    const text = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(data);
     return /[\u0000-\u0008\u000e-\u001f]/.test(text) ? null : text;
   } catch {
     return null;
   }
 }
 
-// preview shows up to maxBytes of a value. It shows fewer of a binary value, whose bytes take four characters each.
-export function preview(data, maxBytes = 2000) {
-  if (data.length === 0) return h('span', { class: 'muted' }, 'empty');
-  const text = textOf(data.subarray(0, maxBytes), data.length > maxBytes);
-  const shown = text === null ? Math.floor(maxBytes / 8) : maxBytes;
-  const notes = [text === null && 'binary', data.length > shown && `the first ${bytes(shown)} of ${bytes(data.length)}`].filter(Boolean);
-  return [h('pre', {}, text ?? printable(data.subarray(0, shown)), data.length > shown && ' …'), notes.length > 0 && h('small', { class: 'muted' }, notes.join(', '))];
+// sliceCharacters is like subarray, but moves each bound back to the start of a UTF-8 character.
+export function sliceCharacters(data, start, end) {
+  const align = (at) => [at, at - 1, at - 2, at - 3].find((i) => i <= 0 || (data[i] & 0xc0) !== 0x80) ?? at;
+  return data.subarray(align(start), align(end));
 }
+
+// countEqualBytes returns how many bytes a and b share, from their start, or from their end if step is -1.
+export function countEqualBytes(a, b, step = 1) {
+  const [i, j] = step > 0 ? [0, 0] : [a.length - 1, b.length - 1];
+  const shorter = Math.min(a.length, b.length);
+  let n = 0;
+  while (n < shorter && a[i + step * n] === b[j + step * n]) n++;
+  return n;
+}
+
+export const equalBytes = (a, b) => a.length === b.length && countEqualBytes(a, b) === a.length;

@@ -5,11 +5,11 @@ import { parseParts } from './value.js';
 
 /**
  * A Value's expiry time is in milliseconds on the browser's clock, or Infinity. Its headers are those that are stored with it.
- * @typedef {{ data: Uint8Array, headers: Record<string, string>, expires: number, modified?: string }} Value
+ * @typedef {{ data: Uint8Array, headers: Record<string, string>, expires: number, modified?: string, dot?: string }} Value
  */
 
 /**
- * A Version is the result of one read: the values, newest first, and the causal context with which a write replaces exactly these.
+ * A Version is the result of one read: the values, and the causal context with which a write replaces exactly these.
  * @typedef {{ path: string, values: Value[], context: string, etag: string }} Version
  */
 
@@ -32,10 +32,11 @@ export async function fetchVersion(path, query = '') {
   const skew = Date.now() - (Date.parse(response.headers.get('Date') ?? '') || Date.now()); // how far the browser's clock is ahead of the node's
   const values = parts.map(({ headers, data }) => ({
     data,
+    dot: headers.get('X-Starling-Dot') ?? '',
     modified: headers.get('Last-Modified') ?? '',
     expires: Date.parse(headers.get('X-Starling-Expires') ?? '') + skew || Infinity,
     headers: Object.fromEntries([...headers].filter(([name]) => storedHeader.test(name))),
-  })).reverse().sort((a, b) => Date.parse(b.modified) - Date.parse(a.modified));
+  }));
   return { path, values, context: response.headers.get('X-Starling-Context') ?? '', etag: response.headers.get('ETag') ?? '' };
 }
 
@@ -73,18 +74,34 @@ async function restoreExpiry(path, expires) {
   if (isNeeded) await post(`/expire/${path}`, { body: JSON.stringify({ ttl: formatTTL(expires) }) });
 }
 
+// ChangedError reports that nothing was stored, because the key differs from the version that the user has seen.
+export class ChangedError extends Error {
+  /** @param {Version} version the key's current version */
+  constructor(version) {
+    super(`Nothing was stored, because the key has ${version.values.length > 0 ? 'changed' : 'been deleted or has expired'} since you opened it.`);
+    this.version = version;
+  }
+}
+
 /**
- * replaceValues stores a value in place of those in version, and returns the number of values that the key then has.
- * @param {Version} version
- * @param {Value} value
- * @param {Record<string, string>} conditions
- * @param {typeof request} send sends the write
+ * replaceValues stores a value in place of those that the user has seen, and returns the number of values that the key then
+ * has. It throws a ChangedError if the key has other values.
+ * @param {Version} seen
+ * @param {(values: Value[]) => Value} buildValue gets the values as just read, because their expiry can change without the ETag
+ * @param {{ read?: typeof fetchVersion, send?: typeof request, isConditional?: boolean }} options
  */
-export async function replaceValues({ path, values, context }, value, conditions = {}, send = request) {
-  const headers = { ...value.headers, ...conditions, ...(context && { 'X-Starling-Context': context }) };
+export async function replaceValues(seen, buildValue, { read = fetchVersion, send = request, isConditional = true } = {}) {
+  const version = await read(seen.path);
+  const { path, values, context, etag } = version;
+  if (etag !== seen.etag) throw new ChangedError(version);
+  const value = buildValue(values);
+  const condition = isConditional && (etag ? { 'If-Match': etag } : { 'If-None-Match': '*' });
+  const headers = { ...value.headers, ...condition, ...(context && { 'X-Starling-Context': context }) };
   const query = new URLSearchParams(value.expires === Infinity ? {} : { ttl: formatTTL(value.expires) });
-  if (conditions['If-None-Match']) query.set('exclusive', 'false'); // an exclusive write is not possible in every bucket
-  const response = await send('PUT', `/kv/${path}${query.size > 0 ? `?${query}` : ''}`, { body: value.data, headers });
+  if (isConditional && !etag) query.set('exclusive', 'false'); // an exclusive write is not possible in every bucket
+  const response = await send('PUT', `/kv/${path}${query.size > 0 ? `?${query}` : ''}`, { body: value.data, headers }).catch(async (error) => {
+    throw error.status === 412 && error.outcome !== 'unknown' ? new ChangedError(await read(path)) : error;
+  });
   const count = Number(response.headers.get('X-Starling-Siblings') ?? 1);
   if (count === 1 && values.length > 0) {
     await restoreExpiry(path, value.expires).catch((error) => {

@@ -70,6 +70,9 @@ func (c *ConsoleCmd) Run(ctx context.Context, env *base.Env) error {
 	return nil
 }
 
+// consoleKeyPrefix tells the page that a key is valid only while this command runs, so that the browser's tabs may share it.
+const consoleKeyPrefix = "console-"
+
 // consoleHandler proxies the console's requests to a node. It requires a random key that only the console
 // page knows, because every local user and every web page in a local browser can reach the port.
 type consoleHandler struct {
@@ -83,7 +86,7 @@ type consoleHandler struct {
 }
 
 func newConsoleHandler(p *adminTransport) *consoleHandler {
-	return &consoleHandler{key: rand.Text(), oneTimePath: "/open/" + rand.Text(), proxy: httputil.ReverseProxy{
+	return &consoleHandler{key: consoleKeyPrefix + rand.Text(), oneTimePath: "/open/" + rand.Text(), proxy: httputil.ReverseProxy{
 		Transport: p, Rewrite: stripBrowserHeaders,
 		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
 			writeError(w, http.StatusBadGateway, kv.Error{Code: schema.CodeUnreached, Message: err.Error()})
@@ -104,6 +107,7 @@ func (d *consoleHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case isPage || subtle.ConstantTimeCompare([]byte(r.Header.Get("Authorization")), []byte("Bearer "+d.key)) == 1:
 		d.proxy.ServeHTTP(w, r)
 	default:
+		w.Header().Set("WWW-Authenticate", `Bearer realm="starling console"`) // the page then does not ask for an access token
 		writeError(w, http.StatusUnauthorized, kv.Error{
 			Code: kv.CodeNoAccess, Message: "missing or wrong console key: open the address that starling console printed",
 		})
