@@ -41,7 +41,8 @@ func (r *Replica) appendEntries(reply *message.ListReply, v ring.View, req *mess
 	}
 	if building, ok := errors.AsType[*storage.SecondaryError](err); ok { // an incomplete index must not count toward a quorum
 		return &kv.Error{
-			Code: kv.CodeNotReady, RetryAfter: time.Second, Message: fmt.Sprintf("%v: try again when starling index list shows it as ready", building),
+			Code: kv.CodeNotReady, RetryAfter: time.Second,
+			Message: fmt.Sprintf("%v: try again when starling index list shows it as ready", building),
 		}
 	}
 	return err

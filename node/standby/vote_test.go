@@ -87,7 +87,8 @@ func TestBucketTableResumesOnlyOpenMigrations(t *testing.T) {
 
 // All nodes build the table by themselves, so they must arrive at the same ID for an index.
 func TestBucketTableHasIndexes(t *testing.T) {
-	catalog := backup.Catalog{Buckets: []json.RawMessage{[]byte(`{"bucket":"users","indexes":[{"name":"age","json":"/age","type":"number"}]}`)}}
+	const users = `{"bucket":"users","indexes":[{"name":"age","json":"/age","type":"number"}]}`
+	catalog := backup.Catalog{Buckets: []json.RawMessage{[]byte(users)}}
 	table, err := buildBucketTable(catalog, 3)
 	other, _ := buildBucketTable(catalog, 3)
 	if all := table.Indexes(); err != nil || len(all) != 1 || all[0].Pointer != "/age" || table.Digest() != other.Digest() {

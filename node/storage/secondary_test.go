@@ -44,7 +44,14 @@ func drawChange(random *rand.Rand, mint func() vclock.Actor) apply {
 		tags = strconv.Quote(strings.Repeat("x", index.MaxValueBytes+1))
 	}
 	document := fmt.Appendf(nil, `{"padding": "%*s", "tags": %s}`, oneOf(random, 1, 1, kv.InlineLimit), "", tags)
-	return oneOf[apply](random, put(mint, document, replaceAll), put(mint, document, replaceAll), put(mint, document, replaceNone), remove)
+	change := oneOf[apply](random, put(mint, document, replaceAll), put(mint, document, replaceAll), put(mint, document, replaceNone), remove)
+	return func(old kv.Record, session uint64) (storage.Change, error) {
+		c, err := change(old, session)
+		if len(document) <= kv.InlineLimit { // with a blob, the store also writes the entries that have not changed
+			c.Blobs = nil
+		}
+		return c, err
+	}
 }
 
 // compareEntries checks that tagsIndex has an entry for every stored value. With isExact, it must have no others.

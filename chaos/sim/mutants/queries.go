@@ -7,7 +7,8 @@ func queryBugs() []plantedBug {
 	const complete, confirmed = "a query has every visible value", "a read would confirm every row"
 	differing := byScene("TestQueryMergesReplicas")
 	return []plantedBug{
-		differing.plant("query: one replica proposes the keys", complete, query, "fetch.Limit = count", "fetch.Limit, fetch.R = count, quorum.One"),
+		differing.plant("query: one replica proposes the keys", complete,
+			query, "fetch.Limit = count", "fetch.Limit, fetch.R = count, quorum.One"),
 		differing.plant("query: only keys that all replicas propose count", complete,
 			merge, "names = append(names, m.mergeName(name, counts))", "lacks := false\nmerged := m.mergeName(name, "+
 				"func(from kv.NodeID, name string) bool { lacks = lacks || counts(from, name); return lacks })\n"+
@@ -30,6 +31,7 @@ func queryBugs() []plantedBug {
 		site{"./node/storage", "TestSecondaryBuildRacesWithWrite"}.plant("query: a build ignores the writes during a step",
 			"deleted data leaves the disk", build, "if changed[slot.Key.Name] {", "if changed[slot.Key.Name] && false {"),
 		site{"./node", "TestLimitedTokenQueriesOwnKeys"}.plant("query: other users' keys count toward a page", "other users' data stays hidden",
-			entries, "case !strings.HasPrefix(e.Slot.Key.Name, r.Prefix):", "case !strings.HasPrefix(e.Slot.Key.Name, r.Prefix) && len(found) < limit:"),
+			entries, "case !strings.HasPrefix(e.Slot.Key.Name, r.Prefix):",
+			"case !strings.HasPrefix(e.Slot.Key.Name, r.Prefix) && len(found) < limit:"),
 	}
 }
