@@ -31,8 +31,8 @@ type Index struct {
 	Type IndexType `json:"type,omitzero"` // the default is [IndexString]
 	// PerGroup keeps a separate index for each key group. A query then names its group, and reads only that group's replicas.
 	PerGroup bool `json:"per_group,omitzero"`
-	// Unique makes a write fail with the code "taken" if another key of its key group has the same indexed value. It implies
-	// PerGroup, and needs a linearizable bucket.
+	// Unique makes a write fail with the code [kv.CodeTaken] if another key of its key group has the same indexed value. It
+	// implies PerGroup, and needs a linearizable bucket.
 	Unique bool `json:"unique,omitzero"`
 }
 
@@ -47,6 +47,8 @@ type IndexStatus struct {
 
 // CreateIndex creates an index, which the cluster builds in the background: see [Client.WaitForIndex]. It succeeds if the index
 // exists with the same definition. To change a definition, drop the index first.
+//
+// For a unique index it waits until the build is done, or ctx is. If there are duplicates, the error has the code [kv.CodeTaken].
 func (c *Client) CreateIndex(ctx context.Context, bucket string, index Index) error {
 	name := index.Name
 	index.Name = "" // the name belongs in the path
@@ -54,7 +56,12 @@ func (c *Client) CreateIndex(ctx context.Context, bucket string, index Index) er
 	if err != nil {
 		return &Error{Op: "create index", Key: Key{Bucket: bucket}, Err: err}
 	}
-	return c.changeIndex(ctx, request{op: "create index", method: http.MethodPut, body: body}, bucket, name)
+	for round := 1; ; round++ {
+		err = c.changeIndex(ctx, request{op: "create index", method: http.MethodPut, body: body}, bucket, name)
+		if !index.Unique || CodeOf(err) != kv.CodeNotReady || c.sleep(ctx, c.backoffDelay(&attemptLog{attempts: round})) != nil {
+			return err
+		}
+	}
 }
 
 // DropIndex deletes an index. The documents stay.

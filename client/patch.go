@@ -11,7 +11,7 @@ const typeMergePatch = "application/merge-patch+json"
 type Patched struct {
 	Written
 
-	// Data is the patched document. It is nil if the response does not have it, as after a retry whose first attempt was applied.
+	// Data is the patched document. If an earlier attempt was applied, it is the current document, or nil if that cannot be read.
 	Data []byte
 }
 

@@ -107,7 +107,7 @@ func (a response) isForeign(req *request) bool {
 func lacksFieldsOfPath(body []byte, path string) bool {
 	switch {
 	case strings.HasPrefix(path, "/buckets"), path == derivePath:
-		return !hasAnyField(body, "bucket", "buckets", "token", "indexes", "name")
+		return !hasAnyField(body, "bucket", "buckets", "token", "indexes")
 	case strings.HasPrefix(path, "/kv/"):
 		return !hasAnyField(body, "keys", "entries", "deleted")
 	case strings.HasPrefix(path, "/watch/"):

@@ -235,8 +235,8 @@ func (c *Client) sendAndUpdateHealth(ctx context.Context, e *endpoint, req *requ
 	}
 	req.feature.explainRefusal(failure)
 	switch {
-	// After a failed key listing, or an error about one key, the node can still serve other requests.
-	case req.op == opList, failure.Code != kv.CodeOverloaded && failure.Code != kv.CodeNotReady:
+	// After a failed key listing, or an error about one key or index, the node can still serve other requests.
+	case req.op == opList, req.feature == featureIndexes, failure.Code != kv.CodeOverloaded && failure.Code != kv.CodeNotReady:
 		c.pool.markResponded(e, now, 0)
 	case failure.Code == kv.CodeOverloaded:
 		c.pool.markResponded(e, now, failure.RetryAfter)

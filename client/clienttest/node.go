@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
+	"github.com/starling-kv/starling/internal/index/unique"
 	"github.com/starling-kv/starling/internal/session"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
@@ -49,6 +50,9 @@ type node struct {
 	api         *api.Server
 	listener    net.Listener
 	serving     sync.WaitGroup
+
+	uniqueIndexes *unique.Creator
+	stopCreator   func()
 }
 
 // startNode starts an empty node. The node refuses each request for which injectedError returns an error.
@@ -63,7 +67,9 @@ func startNode(now func() time.Time, injectedError func(method string, key kv.Ke
 	}
 	n := &node{clock: kv.NewClock(now)}
 	n.clock.Agree(0, nil)
-	if n.store, err = storage.Open(memory.New().Open(), storage.Options{Random: rand.Uint64, Now: now}); err != nil {
+	known := &buckets{node: n, now: now}
+	n.store, err = storage.Open(memory.New().Open(), storage.Options{Random: rand.Uint64, Now: now, Indexes: known.listIndexes})
+	if err != nil {
 		return nil, err
 	}
 	log, sessions := zap.NewNop(), loneSessions{member.view, n.clock}
@@ -75,13 +81,15 @@ func startNode(now func() time.Time, injectedError func(method string, key kv.Ke
 		return nil, err
 	}
 	n.peers = peer.NewClient(peer.Config{Self: self, Local: own, Merger: own, Views: member})
-	known := &buckets{now: now}
 	n.coordinator = coordinator.New(coordinator.Config{
 		Self: self, Cluster: member, Replicas: n.peers, Local: own, Defaults: defaults, Bucket: known.get, Sessions: sessions,
 		Clock: n.clock, Now: time.Now, Random: rand.Uint64, Log: log,
 	}, atomicbatch.Runner{})
-	known.coordinator = n.coordinator
 	n.watches = watch.New(watchNodes{member, n}, n.coordinator, own, new(watch.PendingLogs), nil)
+	n.uniqueIndexes = unique.NewCreator(uniqueNode{member, known}, log)
+	ctx, cancel := context.WithCancel(context.Background())
+	n.stopCreator = cancel
+	n.serving.Go(func() { n.uniqueIndexes.Run(ctx) })
 	return n, n.serve(&interceptor{n.coordinator, known, injectedError}, now, log)
 }
 
@@ -116,6 +124,7 @@ func (n *node) serve(d *interceptor, now func() time.Time, log *zap.Logger) (err
 func (n *node) close() {
 	n.watches.Close()
 	_ = n.api.Close(context.Background()) // waits for all running requests
+	n.stopCreator()
 	n.serving.Wait()
 	n.coordinator.Close()
 	n.peers.Wait()
@@ -154,8 +163,8 @@ func (singleMember) BeforeUnsynced() error { return nil }
 
 // buckets holds the properties of buckets. It implements [admin.Buckets].
 type buckets struct {
-	coordinator *coordinator.Coordinator
-	now         func() time.Time
+	node *node
+	now  func() time.Time
 
 	mu    sync.Mutex
 	table bucket.Table
@@ -175,24 +184,29 @@ func (b *buckets) get(name string) (bucket.Entry, error) {
 
 // Put implements [admin.Buckets].
 func (b *buckets) Put(_ context.Context, name string, c bucket.Change) (unheard []string, err error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
 	c.DefaultN = defaults.N
-	b.table, err = b.table.Put(name, c, self, b.now())
-	return nil, err
+	return nil, b.updateTable(func(t bucket.Table) (bucket.Table, error) { return t.Put(name, c, self, b.now()) })
 }
 
 // Delete implements [admin.Buckets].
 func (b *buckets) Delete(ctx context.Context, name string, keepKeys bool) (unheard []string, err error) {
 	if !keepKeys {
-		if err := b.coordinator.CheckEmpty(ctx, name); err != nil {
+		if err := b.node.coordinator.CheckEmpty(ctx, name); err != nil {
 			return nil, err
 		}
 	}
+	return nil, b.updateTable(func(t bucket.Table) (bucket.Table, error) { return t.Delete(name, defaults.N, self, b.now()) })
+}
+
+func (b *buckets) updateTable(change func(bucket.Table) (bucket.Table, error)) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.table, err = b.table.Delete(name, defaults.N, self, b.now())
-	return nil, err
+	next, err := change(b.table)
+	if err == nil {
+		b.table = next
+		b.node.store.SyncIndexes()
+	}
+	return err
 }
 
 // Pending implements [admin.Buckets].
