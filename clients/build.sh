@@ -5,12 +5,10 @@ mkdir -p "${1:?usage: clients/build.sh FOLDER}"
 out=$(cd "$1" && pwd)
 cd "$(dirname "$0")"
 
-# A copy keeps ignored files out of the packages, and can hold the license.
+# A copy keeps ignored files out of the packages.
 stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
 git ls-files -z --cached --others --exclude-standard python typescript | tar -c --null -T - | tar -x -C "$stage"
-cp ../LICENSE "$stage/python"
-cp ../LICENSE "$stage/typescript"
 
 "${PYTHON:-python3}" -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$out" "$stage/python"
 cd "$stage/typescript"

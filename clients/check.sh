@@ -15,6 +15,8 @@ PYTHON=$python ./build.sh "$installed"
 "$python" -m pip install --quiet --disable-pip-version-check --no-compile -c ../.ci/lint/requirements.txt mypy gunicorn==27.0.1 \
 	"$installed"/*.whl
 npm install --prefix "$installed" --loglevel=error --no-audit --no-fund "$installed"/*.tgz
+cmp ../LICENSE "$installed"/venv/lib/*/site-packages/starling_kv-*.dist-info/licenses/LICENSE
+cmp ../LICENSE "$installed/node_modules/@starling-kv/client/LICENSE"
 
 (cd python && "$python" -m mypy --cache-dir=/dev/null)
 "$python" -m unittest discover -s python/tests

@@ -12,6 +12,7 @@ import (
 	"math"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -38,15 +39,18 @@ type store interface {
 	Put(ctx context.Context, key client.Key, v client.Value, w client.Write) (client.Written, error)
 	Delete(ctx context.Context, key client.Key, w client.Write) (client.Written, error)
 	Update(ctx context.Context, key client.Key, change func(client.Object) (client.Value, error), w client.Write) (client.Written, error)
+	Patch(ctx context.Context, key client.Key, patch []byte, w client.Write) (client.Patched, error)
 	Batch(ctx context.Context, requests []client.BatchRequest, b client.Batch) ([]client.BatchResult, error)
 }
 
 // step holds the arguments of all operations.
 type step struct {
-	Op, Bucket, Key, Value, Rival, Item, Prefix, Cursor, Token, Type string
+	Op, Bucket, Key, Value, Rival, Item, Prefix, Cursor, Token, Type, Index, JSON string
 
 	Endpoints, Items []string
 	Discovery, Home  bool
+	Unique, PerGroup bool
+	Patch            json.RawMessage
 	Steering         *bool
 	Skew, Deadline   int64
 	Attempts         int
@@ -61,11 +65,29 @@ type step struct {
 	Options          struct {
 		client.Write
 
-		Prefix, Start, End string
-		Monotonic, Reverse bool
-		PageSize           int
-		Min                *float64
+		Prefix, After, Group string
+		Equals, Start, End   bound
+		Values               *bool
+		Monotonic, Reverse   bool
+		PageSize, Limit      int
+		Min                  *float64
 	}
+}
+
+// bound is a string or a number. Unlike in a plain any, an integer stays exact.
+type bound struct{ value any }
+
+func (b *bound) UnmarshalJSON(text []byte) error {
+	if n, err := strconv.ParseInt(string(text), 10, 64); err == nil {
+		b.value = n
+		return nil
+	}
+	return json.Unmarshal(text, &b.value)
+}
+
+func (b *bound) toName() string {
+	name, _ := b.value.(string)
+	return name
 }
 
 var (
@@ -74,7 +96,14 @@ var (
 )
 
 func (s *step) toValue() client.Value {
+	if s.Patch != nil {
+		return client.Value{Data: s.Patch}
+	}
 	return client.Value{Data: []byte(toBinary(s.Value)), Meta: s.Meta, ContentType: s.Type}
+}
+
+func (s *step) toSpan() client.Span {
+	return client.Span{After: s.Options.After, Limit: s.Options.Limit}
 }
 
 func (s *step) toTTL() time.Duration { return time.Duration(s.TTL) * time.Second }
@@ -100,8 +129,6 @@ func (d *goDriver) run(ctx context.Context, op, arguments string) (string, error
 }
 
 func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object, error) {
-	o := &s.Options
-	list := client.List{Prefix: o.Prefix, Start: o.Start, End: o.End, Reverse: o.Reverse, Page: o.PageSize}
 	switch kind, _, _ := strings.Cut(s.Op, "."); kind {
 	case "jump":
 		d.skew.Store(s.Skew)
@@ -122,10 +149,10 @@ func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object
 			MaxValue: s.MaxValue, ByteRate: s.ByteRate, NoOverrides: s.NoOverrides,
 		})
 		return object{"token": derived.Token, "hours": countHours(derived.Until)}, err
-	case "keys":
-		return collectItems(d.client.List(ctx, s.Bucket, list), func(k client.Key) any { return fromBinary(k.Name) })
-	case "entries":
-		return collectItems(d.client.Scan(ctx, s.Bucket, list), func(e client.Entry) any { return describeObject(e.Key, e.Object) })
+	case "keys", "entries", "query", "deletePrefix":
+		return d.useListing(ctx, s)
+	case "index":
+		return d.useIndex(ctx, s)
 	case "batch", "atomic":
 		return d.sendBatch(ctx, s)
 	case "watch":
@@ -151,6 +178,63 @@ func (d *goDriver) perform(ctx context.Context, s *step, key client.Key) (object
 		return useSortedSet(ctx, s, d.client.ZSet(key))
 	}
 	return d.useValue(ctx, s, key)
+}
+
+func (d *goDriver) useListing(ctx context.Context, s *step) (object, error) {
+	o := &s.Options
+	list := client.List{
+		Prefix: o.Prefix, Start: o.Start.toName(), End: o.End.toName(), Reverse: o.Reverse, After: o.After, Limit: o.Limit, Page: o.PageSize,
+	}
+	query := client.Query{
+		Index: s.Index, Group: o.Group, Equals: o.Equals.value, Start: o.Start.value, End: o.End.value, Reverse: o.Reverse,
+		After: o.After, Limit: o.Limit, Page: o.PageSize,
+	}
+	if o.Values != nil && !*o.Values {
+		query.Detail = client.DetailKeys
+	}
+	deletion := client.PrefixDelete{After: o.After, Page: o.PageSize}
+	describeKey := func(k client.Key) any { return fromBinary(k.Name) }
+	describeEntry := func(e client.Entry) any { return describeObject(e.Key, e.Object) }
+	switch s.Op {
+	case "keys":
+		return collectItems(d.client.List(ctx, s.Bucket, list), describeKey)
+	case "keys.page":
+		return describePage(describeKey)(d.client.ListPage(ctx, s.Bucket, list))
+	case "entries":
+		return collectItems(d.client.Scan(ctx, s.Bucket, list), describeEntry)
+	case "entries.page":
+		return describePage(describeEntry)(d.client.ScanPage(ctx, s.Bucket, list))
+	case "query":
+		return collectItems(d.client.Query(ctx, s.Bucket, query), describeEntry)
+	case "query.page":
+		return describePage(describeEntry)(d.client.QueryPage(ctx, s.Bucket, query))
+	case "deletePrefix":
+		return wrapResult(d.client.DeletePrefix(ctx, s.Bucket, s.Prefix, deletion))
+	case "deletePrefix.page":
+		done, err := d.client.DeletePrefixPage(ctx, s.Bucket, s.Prefix, deletion)
+		return object{"count": done.Count, "next": describeCursor(done.Next)}, err
+	}
+	return nil, errors.ErrUnsupported
+}
+
+func (d *goDriver) useIndex(ctx context.Context, s *step) (object, error) {
+	switch s.Op {
+	case "index.create":
+		index := client.Index{Name: s.Index, JSON: s.JSON, Type: client.IndexType(s.Type), PerGroup: s.PerGroup, Unique: s.Unique}
+		return object{}, d.client.CreateIndex(ctx, s.Bucket, index)
+	case "index.wait":
+		return object{}, d.client.WaitForIndex(ctx, s.Bucket, s.Index)
+	case "index.drop":
+		return object{}, d.client.DropIndex(ctx, s.Bucket, s.Index)
+	case "index.list":
+		all, err := d.client.Indexes(ctx, s.Bucket)
+		rows := [][]any{}
+		for _, i := range all {
+			rows = append(rows, []any{i.Name, i.JSON, i.Type, i.PerGroup, i.Unique, i.Ready, i.Progress, i.Skipped})
+		}
+		return wrapResult(rows, err)
+	}
+	return nil, errors.ErrUnsupported
 }
 
 // runLanes runs lists of operations concurrently.
@@ -213,6 +297,9 @@ func (d *goDriver) useValue(ctx context.Context, s *step, key client.Key) (objec
 	case "put":
 		w.TTL = s.toTTL()
 		return describeWritten(d.store.Put(ctx, key, s.toValue(), w))
+	case "patch":
+		done, err := d.store.Patch(ctx, key, s.Patch, w)
+		return object{"document": string(done.Data), "etag": done.ETag}, err
 	case "delete":
 		done, err := d.store.Delete(ctx, key, w)
 		if client.IsNotFound(err) {
@@ -268,7 +355,7 @@ func (d *goDriver) sendBatch(ctx context.Context, s *step) (object, error) {
 		r := &s.Requests[i]
 		requests[i] = client.BatchRequest{
 			Op: client.BatchOp(r.Op), Key: client.Key{Bucket: s.Bucket, Name: r.Key}, Value: r.toValue(),
-			Overwrite: r.Options.Overwrite, IfNoneMatch: r.Options.IfNoneMatch,
+			Overwrite: r.Options.Overwrite, IfNoneMatch: r.Options.IfNoneMatch, IfMatch: r.Options.IfMatch, Create: r.Options.Create,
 		}
 	}
 	results, err := d.store.Batch(ctx, requests, client.Batch{Atomic: s.Op == "atomic"})
@@ -285,6 +372,7 @@ func useSet(ctx context.Context, s *step, set client.Set) (object, error) {
 	for i, item := range s.Items {
 		s.Items[i] = toBinary(item)
 	}
+	describe := func(item string) any { return fromBinary(item) }
 	switch s.Op {
 	case "set.add":
 		return wrapResult(set.Add(ctx, s.Items, client.Write{TTL: s.toTTL()}))
@@ -293,7 +381,9 @@ func useSet(ctx context.Context, s *step, set client.Set) (object, error) {
 	case "set.has":
 		return wrapResult(set.Has(ctx, s.Item, client.Read{}))
 	case "set.items":
-		return collectItems(set.Items(ctx, client.Span{}, client.Read{}), func(item string) any { return fromBinary(item) })
+		return collectItems(set.Items(ctx, s.toSpan(), client.Read{}), describe)
+	case "set.page":
+		return describePage(describe)(set.ItemsPage(ctx, s.toSpan(), client.Read{}))
 	case "set.delete":
 		return wrapResult(set.Delete(ctx, client.Write{}))
 	}
@@ -316,8 +406,10 @@ func useHash(ctx context.Context, s *step, hash client.Hash) (object, error) {
 			return object{}, nil
 		}
 		return wrapResult(fromBinary(value), err)
+	case "hash.page":
+		return describePage(func(f client.Field) any { return []string{f.Name, f.Value} })(hash.ItemsPage(ctx, s.toSpan(), client.Read{}))
 	case "hash.items":
-		for f, err := range hash.Items(ctx, client.Span{}, client.Read{}) {
+		for f, err := range hash.Items(ctx, s.toSpan(), client.Read{}) {
 			if err != nil {
 				return nil, err
 			}
@@ -329,6 +421,8 @@ func useHash(ctx context.Context, s *step, hash client.Hash) (object, error) {
 }
 
 func useSortedSet(ctx context.Context, s *step, set client.ZSet) (object, error) {
+	scores := client.Scores{From: s.Options.Min, Highest: s.Options.Reverse, After: s.Options.After, Limit: s.Options.Limit}
+	describe := func(item client.Scored) any { return []any{item.Item, item.Score} }
 	switch s.Op {
 	case "zset.set":
 		return wrapResult(set.Set(ctx, s.Scores, client.Write{TTL: s.toTTL()}))
@@ -337,8 +431,9 @@ func useSortedSet(ctx context.Context, s *step, set client.ZSet) (object, error)
 	case "zset.count":
 		return wrapResult(set.Count(ctx, client.Read{}))
 	case "zset.items":
-		items := set.ByScore(ctx, client.Scores{From: s.Options.Min, Highest: s.Options.Reverse}, client.Read{})
-		return collectItems(items, func(item client.Scored) any { return []any{item.Item, item.Score} })
+		return collectItems(set.ByScore(ctx, scores, client.Read{}), describe)
+	case "zset.page":
+		return describePage(describe)(set.ByScorePage(ctx, scores, client.Read{}))
 	}
 	return nil, errors.ErrUnsupported
 }
@@ -354,6 +449,24 @@ func collectItems[T any](items iter.Seq2[T, error], describe func(T) any) (objec
 		all = append(all, describe(item))
 	}
 	return wrapResult(all, nil)
+}
+
+// describePage returns a function that describes the result of a page call.
+func describePage[T any](describe func(T) any) func(client.Page[T], error) (object, error) {
+	return func(page client.Page[T], err error) (object, error) {
+		items := make([]any, len(page.Items))
+		for i, item := range page.Items {
+			items[i] = describe(item)
+		}
+		return object{"items": items, "next": describeCursor(page.Next)}, err
+	}
+}
+
+func describeCursor(next string) any {
+	if next == "" {
+		return nil
+	}
+	return next
 }
 
 func sortValues(o client.Object) []string {

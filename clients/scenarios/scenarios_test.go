@@ -195,7 +195,7 @@ func (r *runner) runSteps(t *testing.T, isPrevious bool) {
 	t.Helper()
 	for _, scenario := range strings.Split(strings.ReplaceAll(readFile(t, "scenarios.txt"), "\n ", " "), "\n== ")[1:] {
 		lines := strings.Split(strings.TrimSpace(scenario), "\n")
-		if isPrevious && strings.HasSuffix(lines[0], "(needs 0.9)") {
+		if isPrevious && strings.HasSuffix(lines[0], "(needs 0.9)") || !isPrevious && strings.HasSuffix(lines[0], "(only 0.8)") {
 			continue
 		}
 		for _, step := range lines[1:] {
@@ -300,6 +300,9 @@ func matchResult(got, want any) bool {
 		return ok && matchResult(fields["error"], want["error"])
 	case string:
 		text, ok := got.(string)
+		if part, isPart := strings.CutPrefix(want, "..."); isPart {
+			return strings.Contains(text, part)
+		}
 		return ok && slices.Contains(strings.Split(want, "|"), text)
 	case []any:
 		items, ok := got.([]any)

@@ -6,11 +6,11 @@ from typing import Any, ClassVar
 
 from ._clock import Clock
 from ._encoding import check_conditions, drop_none, encode_text, format_duration, format_path
-from ._errors import StarlingError, parse_error, report_remainder
+from ._errors import Feature, StarlingError, parse_error, report_remainder
 from ._options import BatchOptions, Duration, WriteOptions
 from ._runners import Steps
 from ._transport import Call, Reply, Transport, back_off
-from ._values import Entry, Storable, Value, parse_sibling
+from ._values import Entry, MergePatch, Storable, Value, encode_patch, parse_sibling
 
 
 @dataclass(frozen=True)
@@ -80,6 +80,19 @@ class Put(_Change):
         if self.ttl is not None:
             fields["ttl"] = format_duration(self.ttl)
         return fields
+
+
+@dataclass(frozen=True)
+class Patch(_Change):
+    """Applies a JSON merge patch in an atomic batch, like Bucket.patch."""
+
+    _op = "patch"
+    value: MergePatch
+    _: KW_ONLY
+    create: bool | None = None
+
+    def _encode(self) -> dict[str, Any]:
+        return super()._encode() | {"value": encode_text(encode_patch(self.value))}
 
 
 @dataclass(frozen=True)
@@ -172,6 +185,7 @@ def run_atomic(transport: Transport, requests: Sequence[_Request], options: Writ
         return []
     body = {"atomic": True, "requests": [request._encode() for request in requests]}
     call = Call("POST", "batch", options, body, write=None if all(isinstance(r, Get) for r in requests) else "header")
+    call.feature = Feature.BATCH_PATCHES if any(isinstance(request, Patch) for request in requests) else None
     return _parse_results((yield from transport.send(call)), requests)
 
 
@@ -188,7 +202,8 @@ def _parse_result(request: _Request, answer: dict[str, Any]) -> Result:
     if "error" in answer and not (isinstance(request, Get) and answer["status"] == 404):
         error = parse_error(answer["status"], answer["error"], not isinstance(request, Get))
     else:
-        count, holds = answer.get("sibling_count", 1 if isinstance(request, Put) else len(siblings)), tuple(answer.get("holds", ()))
+        count = answer.get("sibling_count", 1 if isinstance(request, Put | Patch) else len(siblings))
+        holds = tuple(answer.get("holds", ()))
         if holds and isinstance(request, Delete) and not request.context and request.if_match is ...:
             error = report_remainder(holds)
     return Result(request.key, siblings, answer.get("context"), answer.get("etag"), count, error, holds)

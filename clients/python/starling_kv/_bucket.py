@@ -1,23 +1,43 @@
+import math
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime
 from typing import Any, Unpack
 
 from ._datatypes import Counter, Hash, Set, SortedSet
-from ._encoding import check_conditions, decode_name, format_duration, format_path, parse_time, to_bytes
-from ._errors import StarlingError, report_remainder
+from ._encoding import check_conditions, decode_name, format_duration, format_path, parse_time, to_bytes, to_seconds
+from ._errors import Feature, StarlingError, report_remainder
 from ._feed import Watcher
 from ._handles import Handle, Runner, iteration, operation
-from ._options import DeleteOptions, Duration, GetOptions, ListOptions, PutOptions, RequestOptions, UpdateOptions, WriteOptions
+from ._indexes import IndexInfo, IndexType, check_query, parse_index
+from ._options import (
+    DeleteOptions,
+    Duration,
+    GetOptions,
+    ListOptions,
+    PatchOptions,
+    PrefixOptions,
+    PutOptions,
+    QueryOptions,
+    RequestOptions,
+    UpdateOptions,
+    WriteOptions,
+)
+from ._paging import Listing, Page
 from ._properties import BucketInfo, Properties, encode_properties, parse_bucket
 from ._runners import Items, Resolve, Steps
 from ._transport import CONTEXT, LONG_TIMEOUT, SHORTFALLS, Call, Reply, Transport, back_off
 from ._values import (
+    Deleted,
     Entry,
     Event,
+    MergePatch,
+    Patched,
     Sibling,
     Storable,
     Value,
     Written,
+    encode_patch,
     expand_value,
     format_expiry,
     format_value_headers,
@@ -120,18 +140,151 @@ class BaseBucket[R: Runner](Handle[R]):
                     raise
             yield back_off(rounds)
 
+    @operation
+    def patch(self, key: str, patch: MergePatch, **options: Unpack[PatchOptions]) -> Steps[Patched]:
+        """Atomically apply a JSON merge patch (RFC 7396) to a document in a linearizable bucket.
+
+        Each field of the patch replaces that of the document, objects are merged, and None removes a field. The key keeps its expiry
+        and its metadata.
+        """
+        check_conditions(options)
+        headers = {"content-type": "application/merge-patch+json"}
+        call = Call("PATCH", format_path("kv", self.name, key), options, encode_patch(patch), headers, "header", feature=Feature.PATCHES)
+        reply = yield from self._transport.send(call)
+        if reply.status != 204:
+            reply.check_origin()
+        return Patched(reply.headers.get(CONTEXT), reply.etag, 1, call.write_id, data=reply.body if reply.status == 200 else None)
+
+    @operation
+    def delete_prefix(self, prefix: str, **options: Unpack[PrefixOptions]) -> Steps[int]:
+        """Delete all keys that start with prefix, with their collections, and return their number.
+
+        This is not atomic, so a key that is written meanwhile may stay. After an error, some keys may be gone: call it again.
+        """
+        count = 0
+        while True:
+            try:
+                page = yield from self._delete_page(prefix, options)
+            except StarlingError as error:
+                error.outcome = "unknown" if count else error.outcome
+                raise
+            count, options["after"] = count + page.count, page.next
+            if not page.next:
+                return count
+
+    @operation
+    def delete_prefix_page(self, prefix: str, **options: Unpack[PrefixOptions]) -> Steps[Deleted]:
+        """Send one request of delete_prefix."""
+        return self._delete_page(prefix, options)
+
+    def _delete_page(self, prefix: str, options: Mapping[str, Any]) -> Steps[Deleted]:
+        if not prefix:
+            raise ValueError("the prefix is empty, which would delete the whole bucket")
+        if "limit" in options:
+            raise TypeError("there is no option limit: use page_size for the size of a request")
+        query = {"timeout": LONG_TIMEOUT, **options, "prefix": prefix}
+        query["limit"] = query.pop("page_size", None)
+        call = Call("DELETE", format_path("kv", self.name), query, is_listing=True, feature=Feature.PREFIX_DELETES)
+        fields = yield from self._transport.fetch_json(call, "deleted")
+        return Deleted(fields["deleted"], decode_name(fields.get("next", "")) or None)
+
     @iteration
     def keys(self, **options: Unpack[ListOptions]) -> Items[str]:
         """List keys in bytewise order. Pages are fetched as the loop proceeds, so the result is not a snapshot."""
-        return self._transport.fetch_pages(format_path("kv", self.name), "keys", options, lambda page: map(decode_name, page["keys"]))
+        return self._list(options, _parse_keys).iterate()
+
+    @operation
+    def keys_page(self, **options: Unpack[ListOptions]) -> Steps[Page[str]]:
+        """Return one page of keys."""
+        return self._list(options, _parse_keys).fetch_page()
 
     @iteration
     def entries(self, **options: Unpack[ListOptions]) -> Items[Entry]:
         """List keys with their values."""
-        return self._transport.fetch_pages(
-            format_path("kv", self.name), "keys", {**options, "include": "values"},
-            lambda page: (parse_entry(decode_name(entry["key"]), entry) for entry in page.get("entries", [])),
-        )
+        return self._list({**options, "include": "values"}, _parse_entries).iterate()
+
+    @operation
+    def entries_page(self, **options: Unpack[ListOptions]) -> Steps[Page[Entry]]:
+        """Return one page of entries."""
+        return self._list({**options, "include": "values"}, _parse_entries).fetch_page()
+
+    @iteration
+    def query(self, index: str, **options: Unpack[QueryOptions]) -> Items[Entry]:
+        """List the entries that an index selects, ordered by the indexed value and then by key.
+
+        The result is not a snapshot: a key whose indexed value changes meanwhile can be missed, or appear twice.
+        """
+        return self._query(index, options).iterate()
+
+    @operation
+    def query_page(self, index: str, **options: Unpack[QueryOptions]) -> Steps[Page[Entry]]:
+        """Return one page of query."""
+        return self._query(index, options).fetch_page()
+
+    def _query(self, index: str, options: QueryOptions) -> Listing[Entry]:
+        check_query(index, options)
+        include = "values" if options.pop("values", True) else None
+        return self._list({"index": index, **options, "include": include}, _parse_entries, Feature.QUERIES)
+
+    def _list[T](
+        self, options: Mapping[str, Any], parse: Callable[[dict[str, Any]], list[T]], feature: Feature | None = None
+    ) -> Listing[T]:
+        return Listing(self._transport, format_path("kv", self.name), "keys", options, parse, feature)
+
+    @operation
+    def create_index(
+        self, name: str, json: str, *, type: IndexType = "string", per_group: bool = False, unique: bool = False,
+        timeout: Duration | None = None,
+    ) -> Steps[None]:
+        """Index the field at a JSON pointer, such as "/email". The cluster builds the index in the background: see wait_for_index.
+
+        This succeeds if the index exists with the same definition. With per_group, each key group has its own index. With unique,
+        which implies per_group, a write fails with the code "taken" if another key of its group has the same value.
+
+        For a unique index, this waits until the build is done, and fails with "taken" if there are duplicates. Once the timeout
+        has passed, it gives up with "not_ready", and the build continues.
+        """
+        definition = {"json": json, "type": type, "per_group": per_group or None, "unique": unique or None}
+        deadline = _compute_deadline(timeout)
+        while True:
+            try:
+                return (yield from self._change_index("PUT", name, definition))
+            except StarlingError as error:
+                if not unique or error.code != "not_ready" or time.monotonic() >= deadline:
+                    raise
+            yield back_off(self._transport.attempts)
+
+    @operation
+    def drop_index(self, name: str) -> Steps[None]:
+        """Delete an index. The documents stay."""
+        return self._change_index("DELETE", name)
+
+    def _change_index(self, method: str, name: str, definition: dict[str, Any] | None = None) -> Steps[None]:
+        call = Call(method, format_path("buckets", self.name, "indexes", name), {}, definition, feature=Feature.INDEXES)
+        yield from self._transport.fetch_json(call, "name")
+
+    @operation
+    def indexes(self) -> Steps[list[IndexInfo]]:
+        """List the bucket's indexes."""
+        return self._fetch_indexes()
+
+    @operation
+    def wait_for_index(self, name: str, *, timeout: Duration | None = None) -> Steps[IndexInfo]:
+        """Return when an index is ready. This fails with the code "not_found" if it does not exist, or "timeout"."""
+        deadline, rounds = _compute_deadline(timeout), 0
+        while True:
+            index = next((index for index in (yield from self._fetch_indexes()) if index.name == name), None)
+            if not index:
+                raise StarlingError("not_found", f"the bucket has no index {name!r}")
+            if index.ready:
+                return index
+            if time.monotonic() >= deadline:
+                raise StarlingError("timeout", f"the index {name!r} is only {index.progress:.0%} built", retryable=True)
+            yield back_off(rounds := rounds + 1)
+
+    def _fetch_indexes(self) -> Steps[list[IndexInfo]]:
+        call = Call("GET", format_path("buckets", self.name, "indexes"), {}, feature=Feature.INDEXES)
+        return list(map(parse_index, (yield from self._transport.fetch_json(call, "indexes"))["indexes"]))
 
     @iteration
     def watch(self, *, prefix: str | None = None, cursor: str | None = None, from_now: bool = False) -> Items[Event]:
@@ -251,6 +404,20 @@ class BaseBucket[R: Runner](Handle[R]):
         count = int(reply.headers.get("x-starling-siblings", 1 if value else 0))
         holds = tuple(kinds.replace(",", " ").split()) if (kinds := reply.headers.get("x-starling-holds")) else ()
         return Written(reply.headers.get(CONTEXT), reply.etag, count, call.write_id, holds)
+
+
+def _compute_deadline(timeout: Duration | None) -> float:
+    return math.inf if timeout is None else time.monotonic() + to_seconds(timeout)
+
+
+def _parse_keys(page: dict[str, Any]) -> list[str]:
+    return list(map(decode_name, page["keys"]))
+
+
+def _parse_entries(page: dict[str, Any]) -> list[Entry]:
+    if "entries" not in page:
+        return [Entry(key, []) for key in _parse_keys(page)]
+    return [parse_entry(decode_name(entry["key"]), entry) for entry in page["entries"]]
 
 
 def _has_etag(options: Mapping[str, Any]) -> bool:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal, Self, Unpack
 
-from ._batch import Check, Delete, Get, Put, Result, run_atomic, run_batch
+from ._batch import Check, Delete, Get, Patch, Put, Result, run_atomic, run_batch
 from ._bucket import BaseBucket
 from ._connections import AsyncConnections, SyncConnections
 from ._encoding import encode_text, format_duration
@@ -40,7 +40,7 @@ class _Store[R: Runner](Handle[R]):
         return run_batch(self._transport, list(requests), options)
 
     @operation
-    def atomic(self, requests: Iterable[Get | Put | Delete | Check], **options: Unpack[WriteOptions]) -> Steps[Sequence[Entry]]:
+    def atomic(self, requests: Iterable[Get | Put | Patch | Delete | Check], **options: Unpack[WriteOptions]) -> Steps[Sequence[Entry]]:
         """Read one snapshot, or apply all changes or none. The keys must be in one key group of a linearizable bucket."""
         return run_atomic(self._transport, list(requests), options)
 

@@ -4,7 +4,8 @@ from typing import Any, Unpack
 
 from ._encoding import Text, decode_field, decode_name, encode_field, encode_text
 from ._handles import Handle, Runner, iteration, operation
-from ._options import ChangeOptions, PageOptions, RequestOptions, WriteOptions
+from ._options import ChangeOptions, PageOptions, RequestOptions, ScoreOptions, WriteOptions
+from ._paging import Listing, Page
 from ._runners import Items, Steps
 from ._transport import LONG_TIMEOUT, Call, Transport
 
@@ -93,7 +94,15 @@ class Set[R: Runner](_Collection[R]):
     @iteration
     def items(self, **options: Unpack[PageOptions]) -> Items[str]:
         """Yield the items in bytewise order."""
-        return self._transport.fetch_pages(self._path, "items", options, lambda page: map(decode_name, page["items"]))
+        return self._list(options).iterate()
+
+    @operation
+    def items_page(self, **options: Unpack[PageOptions]) -> Steps[Page[str]]:
+        """Return one page of items."""
+        return self._list(options).fetch_page()
+
+    def _list(self, options: PageOptions) -> Listing[str]:
+        return Listing(self._transport, self._path, "items", options, lambda page: map(decode_name, page["items"]))
 
 
 class _Mapping[R: Runner, V: str | float](_Collection[R]):
@@ -130,8 +139,17 @@ class Hash[R: Runner](_Mapping[R, str]):
     @iteration
     def items(self, **options: Unpack[PageOptions]) -> Items[tuple[str, str]]:
         """Yield the fields and their values."""
-        return self._transport.fetch_pages(
-            self._path, "items", options, lambda page: ((decode_field(field), decode_name(value)) for field, value in page["items"].items())
+        return self._list(options).iterate()
+
+    @operation
+    def items_page(self, **options: Unpack[PageOptions]) -> Steps[Page[tuple[str, str]]]:
+        """Return one page of items."""
+        return self._list(options).fetch_page()
+
+    def _list(self, options: PageOptions) -> Listing[tuple[str, str]]:
+        return Listing(
+            self._transport, self._path, "items", options,
+            lambda page: ((decode_field(field), decode_name(value)) for field, value in page["items"].items()),
         )
 
 
@@ -144,12 +162,19 @@ class SortedSet[R: Runner](_Mapping[R, float]):
         return float(items[0]["score"]) if items else None
 
     @iteration
-    def items(
-        self, *, min: float | None = None, max: float | None = None, reverse: bool = False, **options: Unpack[PageOptions]
-    ) -> Items[tuple[str, float]]:
-        """Yield the items and their scores, ordered by score. Both bounds are inclusive."""
-        return self._transport.fetch_pages(
-            self._path, "items", {**options, "by": "score", "from": min, "to": max, "reverse": reverse},
+    def items(self, **options: Unpack[ScoreOptions]) -> Items[tuple[str, float]]:
+        """Yield the items and their scores, ordered by score."""
+        return self._list(options).iterate()
+
+    @operation
+    def items_page(self, **options: Unpack[ScoreOptions]) -> Steps[Page[tuple[str, float]]]:
+        """Return one page of items."""
+        return self._list(options).fetch_page()
+
+    def _list(self, options: ScoreOptions) -> Listing[tuple[str, float]]:
+        scores = {"by": "score", "from": options.pop("min", None), "to": options.pop("max", None)}
+        return Listing(
+            self._transport, self._path, "items", {**options, **scores},
             lambda page: ((decode_name(scored["item"]), float(scored["score"])) for scored in page["items"]),
         )
 

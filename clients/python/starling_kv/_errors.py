@@ -1,5 +1,6 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import Any, Literal
 
 Outcome = Literal["not_applied", "unknown"]
@@ -33,6 +34,20 @@ class StarlingError(Exception):
 
     def __str__(self) -> str:
         return f"{self.code}: {self.message}" + (f"; outcome {self.outcome}" if self.outcome else "")
+
+
+class Feature(Enum):
+    """Something that nodes of release 0.8 lack, with a part of their refusal, which blames the request instead."""
+
+    INDEXES = "indexes", "a bucket name cannot contain a slash"
+    QUERIES = "indexes", "this route accepts prefix, after, start, end, order, include, limit, siblings, any_n, n,"
+    PATCHES = "patches", "this path does not support the method"
+    BATCH_PATCHES = "patches", '; a request has "get", "put", "delete" or "check",'
+    PREFIX_DELETES = "deletes by prefix", "missing key"
+
+    def explain_refusal(self, message: str) -> str:
+        name, refusal = self.value
+        return f"the node does not support {name}: upgrade the cluster to release 0.9" if refusal in message else message
 
 
 def parse_error(status: int, body: dict[str, Any], is_write: bool) -> StarlingError:

@@ -93,6 +93,13 @@ class DeleteOptions(_ReplaceOptions, total=False):
     """Also deletes the key's collections."""
 
 
+class PatchOptions(WriteOptions, total=False):
+    if_match: str | None
+    """An ETag that the key must have."""
+    create: bool
+    """Creates a key that has no value, instead of failing with the code "not_found"."""
+
+
 class BatchOptions(_ReadOptions, _DurabilityOptions, total=False):
     pass
 
@@ -100,6 +107,18 @@ class BatchOptions(_ReadOptions, _DurabilityOptions, total=False):
 class PageOptions(RequestOptions, total=False):
     page_size: int
     """The number of keys or items to fetch per request, up to 1000."""
+    limit: int | None
+    """The maximum number of keys or items to return."""
+    after: str | None
+    """The cursor in Page.next. A listing of keys, a set and a hash also take a name."""
+
+
+class ScoreOptions(PageOptions, total=False):
+    min: float | None
+    """The lowest score, inclusive."""
+    max: float | None
+    """The highest score, inclusive."""
+    reverse: bool
 
 
 class ListOptions(PageOptions, total=False):
@@ -108,6 +127,26 @@ class ListOptions(PageOptions, total=False):
     """The lowest key, inclusive."""
     end: str
     """The upper bound, exclusive."""
-    after: str
-    """Continues an earlier listing after this key."""
     reverse: bool
+
+
+class QueryOptions(PageOptions, total=False):
+    group: str
+    """The key group, without braces. An index that is unique or per group needs it."""
+    equals: str | float
+    """Selects one indexed value. An int is exact up to 64 bits."""
+    start: str | float | None
+    """The lowest indexed value, inclusive."""
+    end: str | float | None
+    """The upper bound, exclusive."""
+    reverse: bool
+    values: bool
+    """With False, the entries have only their keys."""
+
+
+class PrefixOptions(TypedDict, total=False):
+    timeout: Duration
+    page_size: int
+    """The number of keys to delete per request, up to 1000."""
+    after: str | None
+    """The cursor in Deleted.next."""

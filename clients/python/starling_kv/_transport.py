@@ -8,18 +8,18 @@ import math
 import random
 import re
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Self
 
 from ._clock import Clock
 from ._confirm import Effects, WriteEffect, classify_answer, classify_failure, needs_confirmation
-from ._encoding import decode_name, drop_none, format_header, format_parameter, format_path, is_fragile_path, to_seconds
-from ._errors import StarlingError, parse_error
+from ._encoding import drop_none, format_header, format_parameter, format_path, is_fragile_path, to_seconds
+from ._errors import Feature, StarlingError, parse_error
 from ._messages import CONNECT_TIMEOUT, MAX_SMALL_BODY, Headers, NetworkError, Request
 from ._pool import Endpoint, Pool
 from ._process import ProcessLock
-from ._runners import Emit, Items, Race, Resolve, Sleep, Steps
+from ._runners import Race, Resolve, Sleep, Steps
 from ._steering import Kind, Monitor, Steering, is_conclusive
 
 Token = str | Callable[[], str | Awaitable[str]] | None
@@ -78,6 +78,7 @@ class Call:
     is_listing: bool = False
     has_fallback: bool = False
     """Says that the caller has another way if the condition fails or too few replicas reply, so that waiting would only delay it."""
+    feature: Feature | None = None
 
     tried: list[Endpoint] = field(default_factory=list)
     retries: list[Effects] | None = None
@@ -103,6 +104,11 @@ class Call:
     def is_read(self) -> bool:
         """Whether the request changes nothing. Bucket properties are changed by PUT and DELETE without a write ID."""
         return not self.write and self.method in ("GET", "POST")
+
+    @property
+    def has_outcome(self) -> bool:
+        """Whether the request changes keys. A delete by prefix does that without a write ID."""
+        return self.write is not None or self.feature is Feature.PREFIX_DELETES
 
     @property
     def in_doubt(self) -> bool:
@@ -155,7 +161,7 @@ class Call:
     def record_failure(self, error: StarlingError) -> StarlingError:
         """Record the error of one attempt, and make it describe the whole request."""
         self.may_be_applied |= error.outcome == "unknown"
-        error.outcome = None if not self.write else "unknown" if self.in_doubt and not error.final else "not_applied"
+        error.outcome = None if not self.has_outcome else "unknown" if self.in_doubt and not error.final else "not_applied"
         if not error.attempts:  # The last error of a backup is recorded twice: see Transport._race.
             error.message = f"{self.method} /{self.path}: {error.message}"
         error.attempts, error.write_id, error.context = self.attempts, self.write_id, self.options.get("context")
@@ -215,6 +221,11 @@ class Reply:
             raise self.reject("lacks the expected fields")
         return fields
 
+    def check_origin(self) -> None:
+        """Raise an error unless a response with a value has the headers that a node adds."""
+        if CONTEXT not in self.headers and "x-starling-checksum" not in self.headers:
+            raise self.reject("lacks Starling's headers")
+
     def reject(self, problem: str) -> StarlingError:
         """Return the error for a response that reports success, but cannot have come from a node."""
         message = f"the response {problem}: check that the address leads to Starling"
@@ -227,7 +238,9 @@ class Reply:
         if not (isinstance(fields.get("code"), str) and isinstance(fields.get("message"), str)):
             text = " ".join(self.body[:200].decode(errors="replace").split())
             fields = {"code": "bad_response", "message": f"status {self.status}: {text}"}
-        return parse_error(self.status, fields, self.call.write is not None)
+        if self.call.feature:
+            fields["message"] = self.call.feature.explain_refusal(fields["message"])
+        return parse_error(self.status, fields, self.call.has_outcome)
 
     def list_effects(self) -> Effects:
         """Return what a successful attempt has done to its writes."""
@@ -291,32 +304,12 @@ class Transport:
 
     def fetch_key(self, bucket: str, key: str, options: Mapping[str, Any]) -> Steps[Reply]:
         reply = yield from self.send(Call("GET", format_path("kv", bucket, key), options, allow_missing=True))
-        if reply.status != 404 and CONTEXT not in reply.headers and "x-starling-checksum" not in reply.headers:
-            raise reply.reject("lacks Starling's headers")
+        if reply.status != 404:
+            reply.check_origin()
         return reply
 
     def fetch_json(self, call: Call, *required: str) -> Steps[dict[str, Any]]:
         return (yield from self.send(call)).json(*required)
-
-    def fetch_pages[T](
-        self, path: str, required: str, options: Mapping[str, Any], parse: Callable[[dict[str, Any]], Iterable[T]]
-    ) -> Items[T]:
-        """Emit the items of a listing. Each page must have the required field, and may be empty without being the last."""
-        query = dict(options)
-        if "limit" in query:
-            raise TypeError("there is no option limit: use itertools.islice or break, and page_size for the size of a request")
-        query["limit"] = query.pop("page_size", None)
-        if query.pop("reverse", False):
-            query["order"] = "desc"
-        while True:
-            page = yield from self.fetch_json(Call("GET", path, query, is_listing=True), required)
-            after = decode_name(page.get("next", ""))
-            if after and after == query.get("after"):
-                raise StarlingError("bad_response", "the listing does not advance: check that proxies pass on the query")
-            yield Emit(parse(page))
-            if not after:
-                return
-            query["after"] = after
 
     def _attempt(self, call: Call) -> Steps[Reply]:
         if (token := self._tokens.current) is None:
@@ -437,7 +430,9 @@ class Transport:
             if not (reply := (yield from self._exchange(monitor, call, request))):
                 return (yield from self._race(monitor, call, self._deliver(monitor, call, token, late=request), call.sent))
             error = reply.find_error()
-            if error and error.code == "not_ready":
+            # An index that is being built must not keep other requests from the node.
+            is_unready = error is not None and error.code == "not_ready" and call.feature not in (Feature.INDEXES, Feature.QUERIES)
+            if is_unready:
                 endpoint.mark_failed()
             else:
                 endpoint.mark_responded()
@@ -445,7 +440,7 @@ class Transport:
                 return reply
             if (retry_after := reply.headers.get("retry-after", "")).isdecimal():
                 call.retry_at[endpoint] = time.monotonic() + min(int(retry_after), _MAX_RETRY_AFTER)
-                if error.code in ("overloaded", "not_ready"):  # Other errors may concern only this key or token.
+                if error.code == "overloaded" or is_unready:  # Other errors may concern only this key or token.
                     endpoint.busy_until = call.retry_at[endpoint]
 
             if reply.status == 401 and token and not endpoint.gets_token:

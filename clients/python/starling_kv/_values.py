@@ -90,7 +90,34 @@ class Written:
     """The types of the collections that a delete has left, such as "set"."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class Patched(Written):
+    """The result of a successful patch."""
+
+    data: bytes | None
+    """The patched document. If an earlier attempt was applied, it is the current document, or None if that cannot be read."""
+
+    def json(self) -> Any:
+        return None if self.data is None else json.loads(self.data)
+
+
+@dataclass(frozen=True)
+class Deleted:
+    """The result of one request of a delete by prefix."""
+
+    count: int
+    """The number of keys that were deleted, without those that a failed attempt had deleted."""
+    next: str | None
+    """None on the last page. Otherwise pass it as after."""
+
+
 Storable = str | bytes | Value
+MergePatch = Mapping[str, Any] | str | bytes
+"""The fields to change, or their JSON text. None removes a field."""
+
+
+def encode_patch(patch: MergePatch) -> bytes:
+    return to_bytes(json.dumps(dict(patch), allow_nan=False) if isinstance(patch, Mapping) else patch)
 
 
 def expand_value(value: Storable) -> Value:

@@ -9,10 +9,30 @@ import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import astuple
 from datetime import datetime
 from typing import Any, NoReturn
 
-from starling_kv import AsyncClient, Check, Client, Delete, DerivedToken, Entry, Event, Get, Put, Sibling, StarlingError, Value, Written
+from starling_kv import (
+    AsyncClient,
+    Check,
+    Client,
+    Delete,
+    Deleted,
+    DerivedToken,
+    Entry,
+    Event,
+    Get,
+    IndexInfo,
+    Page,
+    Patch,
+    Patched,
+    Put,
+    Sibling,
+    StarlingError,
+    Value,
+    Written,
+)
 
 Step = dict[str, Any]
 
@@ -132,6 +152,23 @@ class Driver:
                 return self.finish(bucket.expires(key))
             case ["keys" | "entries"]:
                 return self.collect(getattr(bucket, op)(**options))
+            case ["keys" | "entries" as listing, "page"]:
+                return self.finish(getattr(bucket, listing + "_page")(**options))
+            case ["query"]:
+                return self.collect(bucket.query(step["index"], **options))
+            case ["query", "page"]:
+                return self.finish(bucket.query_page(step["index"], **options))
+            case ["patch"]:
+                return self.finish(bucket.patch(key, step["patch"], **options))
+            case ["deletePrefix", *page]:
+                return self.finish((bucket.delete_prefix_page if page else bucket.delete_prefix)(step["prefix"], **options))
+            case ["index", "create"]:
+                definition = convert_options({"options": {name: step[name] for name in step.keys() - {"bucket", "index"}}})
+                return self.finish(bucket.create_index(step["index"], **definition))
+            case ["index", "wait" | "drop" as action]:
+                return self.finish((bucket.wait_for_index if action == "wait" else bucket.drop_index)(step["index"]))
+            case ["index", "list"]:
+                return [astuple(index) for index in self.finish(bucket.indexes())]
             case ["batch" | "atomic"]:
                 return self.finish(getattr(self.store, op)(convert_request(bucket.name, request) for request in step["requests"]))
             case ["watch"]:
@@ -143,6 +180,7 @@ class Driver:
                 handle = getattr(bucket, kind.replace("zset", "sorted_set"))(key)
                 arguments = step.get("items") or [step[name] for name in ("item", "amount", "fields", "scores") if name in step]
                 options |= {"ttl": step["ttl"]} if "ttl" in step else {}
+                method = method.replace("page", "items_page")
                 result = (self.collect if method == "items" else self.finish)(getattr(handle, method)(*arguments, **options))
                 return dict(result) if op == "hash.items" else result
         raise ValueError(f"unknown operation {op}")
@@ -175,6 +213,8 @@ def convert_value(step: Step) -> Value:
 def convert_request(bucket: str, step: Step) -> object:
     if step["op"] == "put":
         return Put(bucket, step["key"], convert_value(step), **convert_options(step))
+    if step["op"] == "patch":
+        return Patch(bucket, step["key"], step["patch"], **convert_options(step))
     return {"get": Get, "delete": Delete, "check": Check}[step["op"]](bucket, step["key"], **convert_options(step))
 
 
@@ -195,6 +235,10 @@ def describe(result: Any) -> Step:
             if isinstance(result, Event):
                 fields |= {"type": result.type, "cursor": result.cursor, "deleted": result.deleted}
             return fields
+        case Patched(data=data, etag=etag):
+            return {"document": (data or b"").decode(), "etag": etag}
+        case Page() | Deleted() | IndexInfo():
+            return dict(vars(result))
         case Written(sibling_count=count, write_id=write_id):
             return {"siblingCount": count, "found": write_id is not None}
         case DerivedToken(token, expires):

@@ -90,6 +90,35 @@ class ClientTest(unittest.TestCase):
             self.assertRaisesRegex(ValueError, "invalid duration", counter.add, 1, ttl=ttl)
         self.assertEqual([request.url.query["ttl"] for request in self.sent], ["129600000ms", "129600000ms", "90000ms"])
 
+    def test_iteration_requests_only_what_its_limit_needs(self) -> None:
+        pages = [{"keys": ["a"], "next": "1"}, {"keys": [], "next": "2"}, {"keys": ["b", "c"], "next": "3"}]
+        bucket = self.connect(*(Response(200, json=page) for page in pages))
+        self.assertEqual([entry.key for entry in bucket.query("i", limit=3, values=False)], ["a", "b", "c"])
+        self.assertEqual(list(bucket.keys(limit=0)), [])
+        self.assertEqual([(r.url.query["limit"], r.url.query.get("after")) for r in self.sent], [("3", None), ("2", "1"), ("2", "2")])
+
+    def test_arguments_that_would_select_other_keys_are_refused(self) -> None:
+        bucket: Any = self.connect()
+        self.assertRaises(ValueError, bucket.query_page, "i", equals=None)
+        self.assertRaises(TypeError, bucket.query_page, "i", equals=True)
+        self.assertRaises(ValueError, bucket.query_page, "")
+        self.assertRaises(ValueError, bucket.delete_prefix, "")
+        self.assertRaises(TypeError, bucket.delete_prefix, "a", limit=1)
+        self.assertRaises(ValueError, bucket.patch, "k", {"a": 1}, if_match=None)
+        self.assertEqual(self.sent, [])
+
+    def test_creation_of_a_unique_index_outlasts_the_attempts(self) -> None:
+        building = failure(503, "not_ready")
+        bucket = self.connect(building, building, Response(200, json={"name": "i"}), building, attempts=1)
+        bucket.create_index("i", "/a", unique=True)
+        self.assert_fails(lambda: bucket.create_index("i", "/a", unique=True, timeout=0), "not_ready")
+
+    def test_failure_after_a_deleted_page_has_an_unknown_outcome(self) -> None:
+        refused = failure(403, "lacks_role")
+        bucket = self.connect(refused, Response(200, json={"deleted": 1, "next": "a"}), refused)
+        self.assert_fails(lambda: bucket.delete_prefix("a"), "lacks_role", "not_applied")
+        self.assert_fails(lambda: bucket.delete_prefix("a"), "lacks_role", "unknown")
+
     def test_rejected_token_is_renewed_once(self) -> None:
         rejected = failure(401, "no_access")
         bucket = self.connect(rejected, found(), rejected, rejected, token=iter("abc").__next__, attempts=1)

@@ -1,19 +1,20 @@
 import { type Duration, encodeText, escapeName, formatDuration } from "./encoding.js";
 import { type ErrorJSON, parseError, reportRemainder, StarlingError } from "./errors.js";
-import { checkConditions, checkOptions, type Conditions, type GetOptions, type WriteOptions } from "./options.js";
+import { checkConditions, checkOptions, type Conditions, type GetOptions, type PatchOptions, type WriteOptions } from "./options.js";
 import { backoffDelay, sleep } from "./time.js";
 import { allowsNewId, type Reply, type Transport } from "./transport.js";
-import { type Entry, expandValue, parseSibling, type Value, type ValueJSON } from "./values.js";
+import { encodePatch, type Entry, expandValue, type MergePatch, parseSibling, type Value, type ValueJSON } from "./values.js";
 
 type Target = { bucket: string; key: string };
 type Get = Target & { op: "get" };
 type Change = Target & Conditions & { overwrite?: boolean } & ({ op: "put"; value: Value; ttl?: Duration } | { op: "delete" });
+type Patch = Target & Pick<PatchOptions, "ifMatch" | "create"> & { op: "patch"; value: MergePatch };
 
 /** One request of a batch. Unlike `Bucket.put`, a put without `context`, `ifMatch` or `overwrite` adds a sibling. */
 export type BatchRequest = (Get & { context?: string }) | (Change & { context?: string; writeId?: string });
 
 /** One request of an atomic batch. A "check" only tests its condition. */
-export type AtomicRequest = Get | Change | (Target & Conditions & { op: "check" });
+export type AtomicRequest = Get | Change | Patch | (Target & Conditions & { op: "check" });
 
 export type BatchOptions = Omit<GetOptions & WriteOptions, "context" | "writeId">;
 
@@ -131,6 +132,7 @@ export async function runAtomic(transport: Transport, requests: AtomicRequest[],
   const reply = await transport.send({
     method: "POST", path: "/batch", isBulk: true, options, write: requests.some(({ op }) => op !== "get") ? "header" : undefined,
     json: { atomic: true, requests: requests.map((request) => encodeRequest(request)) },
+    feature: requests.some(({ op }) => op === "patch") ? "patches in batches" : undefined,
   });
   return parseResults(reply, requests);
 }
@@ -142,6 +144,7 @@ function encodeRequest(request: AtomicRequest & Conditions & { context?: string;
     [op]: `${escapeName(bucket)}/${escapeName(key)}`,
     context: context || undefined, overwrite, if_match: ifMatch, if_none_match: ifNoneMatch, write_id: writeId,
   };
+  if (request.op === "patch") return { ...common, value: encodeText(encodePatch(request.value)), create: request.create };
   if (request.op !== "put") return common;
   const { data, contentType, contentEncoding, meta } = expandValue(request.value);
   const ttl = formatDuration(request.ttl);
@@ -157,6 +160,6 @@ function parseResults(reply: Reply, requests: AtomicRequest[]): BatchResult[] {
     if (error && !(op === "get" && status === 404)) return { ...result, error: parseError(status, error, op !== "get") };
     const { context: sentContext, ifMatch } = requests[i] as Conditions & { context?: string };
     if (holds) return { ...result, holds, ...(!sentContext && !ifMatch && { error: reportRemainder(holds) }) };
-    return op === "put" ? { ...result, siblingCount: sibling_count ?? 1 } : result;
+    return op === "put" || op === "patch" ? { ...result, siblingCount: sibling_count ?? 1 } : result;
   });
 }

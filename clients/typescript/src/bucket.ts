@@ -1,18 +1,21 @@
 import { Counter, Hash, ItemSet, SortedSet } from "./datatypes.js";
 import { decodeName, type Duration, formatDuration, formatPath, parseTime, type Text, toBytes } from "./encoding.js";
-import { reportRemainder, StarlingError } from "./errors.js";
+import { badRequest, reportRemainder, StarlingError } from "./errors.js";
 import { type FeedPage, followFeed, type WatchEvent, watchKeys, type WatchOptions } from "./feed.js";
 import {
-  checkConditions, checkOptions, type DeleteOptions, type GetOptions, type ListOptions, type PutOptions,
-  type RequestOptions, type UpdateOptions, type WriteOptions,
+  encodeDefinition, encodeQuery, type IndexDefinition, type IndexInfo, type IndexJSON, parseIndex, type QueryOptions,
+} from "./indexes.js";
+import {
+  checkConditions, checkOptions, type DeleteOptions, type GetOptions, type ListOptions, type PatchOptions, type PrefixOptions,
+  type PutOptions, type RequestOptions, type UpdateOptions, type WriteOptions,
 } from "./options.js";
-import { fetchPages } from "./paging.js";
+import { fetchItems, fetchPage, type Listing, type Page } from "./paging.js";
 import { type BucketInfo, encodeProperties, type NewProperties, parseBucket } from "./properties.js";
 import { backoffDelay, sleep } from "./time.js";
 import { CONTEXT, isShortfall, LONG_TIMEOUT, type Reply, type Request, type Transport } from "./transport.js";
 import {
-  type Entry, expandValue, formatExpiry, formatValueHeaders, parseSibling, parseSiblings, parseVersion,
-  type Sibling, type Value, type ValueJSON, type Written,
+  type Deleted, encodePatch, type Entry, expandValue, formatExpiry, formatValueHeaders, type MergePatch, parseSibling, parseSiblings,
+  parseVersion, type Patched, type Sibling, type Value, type ValueJSON, type Written,
 } from "./values.js";
 
 const MAX_UPDATE_ROUNDS = 16;
@@ -144,7 +147,7 @@ export class Bucket {
     } catch (error) {
       if (!(error instanceof StarlingError)) throw error;
       if (error.code === "precondition" && error.outcome === "not_applied") return;
-      throw Object.assign(error, { outcome: "unknown", message: error.message.replace(/not_applied$/, "unknown") });
+      throw markUnknown(error);
     }
   }
 
@@ -181,17 +184,119 @@ export class Bucket {
     }
   }
 
+  /**
+   * Atomically applies a JSON merge patch (RFC 7396) to a document in a linearizable bucket. Each field of the patch replaces that
+   * of the document, objects are merged, and null removes a field. The key keeps its expiry and its metadata.
+   */
+  async patch(key: string, patch: MergePatch, options: PatchOptions = {}): Promise<Patched> {
+    checkOptions("a patch", options);
+    checkConditions(options);
+    const reply = await this.#transport.send({
+      method: "PATCH", path: formatPath("kv", this.name, key), options, write: "header", feature: "patches",
+      body: toBytes(encodePatch(patch)), query: { create: options.create || undefined },
+      headers: { "content-type": "application/merge-patch+json", "if-match": options.ifMatch },
+    });
+    if (reply.status !== 204) reply.checkOrigin();
+    return { ...parseVersion(reply), siblingCount: 1, writeId: reply.call.writeId ?? "", value: parseSiblings(reply)[0] };
+  }
+
+  /**
+   * Deletes all keys that start with `prefix`, with their collections, and returns their number. It is not atomic, so a key that
+   * is written meanwhile may stay. After an error, some keys may be gone: call it again.
+   */
+  async deletePrefix(prefix: string, options: PrefixOptions = {}): Promise<number> {
+    let total = 0;
+    try {
+      for (;;) {
+        const { count, next } = await this.deletePrefixPage(prefix, options);
+        total += count;
+        if (!next) return total;
+        options = { ...options, after: next };
+      }
+    } catch (error) {
+      throw total > 0 && error instanceof StarlingError ? markUnknown(error) : error;
+    }
+  }
+
+  /** Sends one request of `deletePrefix`. */
+  async deletePrefixPage(prefix: string, options: PrefixOptions = {}): Promise<Deleted> {
+    checkOptions("a delete by prefix", options);
+    if (typeof prefix !== "string" || prefix === "") throw badRequest("the prefix must be a string that is not empty");
+    const { timeout = LONG_TIMEOUT, signal, after, pageSize } = options;
+    const reply = await this.#transport.send({
+      method: "DELETE", path: formatPath("kv", this.name), options: { timeout, signal }, isBulk: true, feature: "deletes by prefix",
+      query: { prefix, after: after ?? undefined, limit: pageSize },
+    });
+    const body = reply.json<{ deleted: number; next?: Text }>("deleted");
+    return { count: body.deleted, next: decodeName(body.next ?? "") || undefined };
+  }
+
   /** Lists keys in bytewise order. It fetches pages as the loop proceeds, so the result is not a snapshot. */
   async *keys(options: ListOptions = {}): AsyncGenerator<string> {
-    for await (const page of this.#list(options)) for (const key of page.keys) yield decodeName(key);
+    yield* fetchItems(this.#transport, this.#list(options, parseKeys));
+  }
+
+  /** Returns one page of `keys`. */
+  async keysPage(options: ListOptions = {}): Promise<Page<string>> {
+    return fetchPage(this.#transport, this.#list(options, parseKeys));
   }
 
   /** Lists keys with their values. */
   async *entries(options: ListOptions = {}): AsyncGenerator<Entry> {
-    for await (const { entries = [] } of this.#list(options, "values")) {
-      for (const { key, values, context, etag } of entries) {
-        yield { key: decodeName(key), siblings: values.map(parseSibling), context, etag };
+    yield* fetchItems(this.#transport, this.#list(options, parseEntries, "values"));
+  }
+
+  /** Returns one page of `entries`. */
+  async entriesPage(options: ListOptions = {}): Promise<Page<Entry>> {
+    return fetchPage(this.#transport, this.#list(options, parseEntries, "values"));
+  }
+
+  /**
+   * Lists the entries that an index selects, ordered by the indexed value and then by key. The result is not a snapshot: a key
+   * whose indexed value changes meanwhile can be missed, or appear twice.
+   */
+  async *query(index: string, options: QueryOptions = {}): AsyncGenerator<Entry> {
+    yield* fetchItems(this.#transport, this.#query(index, options));
+  }
+
+  /** Returns one page of `query`. */
+  async queryPage(index: string, options: QueryOptions = {}): Promise<Page<Entry>> {
+    return fetchPage(this.#transport, this.#query(index, options));
+  }
+
+  /**
+   * Creates an index, which the cluster builds in the background: see `waitForIndex`. It succeeds if the same index exists.
+   * For a unique index it waits until the build is done, and fails with the code "taken" if there are duplicates.
+   */
+  async createIndex(name: string, definition: IndexDefinition, options: { signal?: AbortSignal } = {}): Promise<void> {
+    for (;;) {
+      try {
+        (await this.#requestIndexes({ method: "PUT", options, json: encodeDefinition(definition) }, name)).json("name");
+        return;
+      } catch (error) {
+        if (!(definition.unique && error instanceof StarlingError && error.code === "not_ready")) throw error;
       }
+      await sleep(backoffDelay(this.#transport.attempts), options.signal);
+    }
+  }
+
+  /** Deletes an index. The documents stay. */
+  async dropIndex(name: string, options: { signal?: AbortSignal } = {}): Promise<void> {
+    (await this.#requestIndexes({ method: "DELETE", options }, name)).json("name");
+  }
+
+  /** Lists the bucket's indexes. */
+  async indexes(options: { signal?: AbortSignal } = {}): Promise<IndexInfo[]> {
+    return (await this.#requestIndexes({ method: "GET", options })).json<{ indexes: IndexJSON[] }>("indexes").indexes.map(parseIndex);
+  }
+
+  /** Returns when an index is ready. It fails with the code "not_found" if the index does not exist. */
+  async waitForIndex(name: string, options: { signal?: AbortSignal } = {}): Promise<IndexInfo> {
+    for (let round = 1; ; round++) {
+      const index = (await this.indexes(options)).find((other) => other.name === name);
+      if (!index) throw new StarlingError("not_found", `the bucket has no index "${name}"`);
+      if (index.ready) return index;
+      await sleep(backoffDelay(round), options.signal);
     }
   }
 
@@ -264,8 +369,7 @@ export class Bucket {
       method: "GET", path: formatPath("kv", this.name, key), options, allowMissing: true,
       query: { sloppy, monotonic, exact }, headers: { [CONTEXT]: context || undefined, ...headers },
     });
-    const isFromNode = reply.status === 404 || reply.headers.has(CONTEXT) || reply.headers.has("x-starling-checksum");
-    if (!isFromNode) throw reply.reject("lacks Starling's headers");
+    if (reply.status !== 404) reply.checkOrigin();
     return reply;
   }
 
@@ -295,11 +399,22 @@ export class Bucket {
     return written;
   }
 
-  #list(options: ListOptions, include?: "values"): AsyncGenerator<ListingJSON> {
+  #list<T>(options: ListOptions, parse: (page: ListingJSON) => T[], include?: "values"): Listing<T> {
     checkOptions("a listing of keys", options);
-    const { prefix, start, end, after, reverse, pageSize } = options;
-    const query = { prefix, start, end, after, include, limit: pageSize, order: reverse ? "desc" : undefined };
-    return fetchPages(this.#transport, { path: formatPath("kv", this.name), options, query });
+    const { prefix, start, end, reverse } = options;
+    const query = { prefix, start, end, include, order: reverse ? "desc" : undefined };
+    return { path: formatPath("kv", this.name), options, query, parse };
+  }
+
+  #query(index: string, options: QueryOptions): Listing<Entry> {
+    const query = encodeQuery(index, options);
+    return { path: formatPath("kv", this.name), options, query, parse: parseEntries, feature: "queries of indexes" };
+  }
+
+  #requestIndexes({ options, ...request }: Omit<Request, "path">, ...name: string[]): Promise<Reply> {
+    checkOptions("a request for buckets or tokens", options);
+    const path = formatPath("buckets", this.name, "indexes", ...name);
+    return this.#transport.send({ ...request, path, options: { signal: options.signal }, feature: "indexes" });
   }
 
   /** A change of properties is idempotent, so it needs no write ID. */
@@ -311,6 +426,22 @@ export class Bucket {
     const reply = await this.#transport.send({ ...request, path: formatPath("expire", this.name, key) });
     return parseTime(reply.json<{ expires: string | null }>("expires").expires);
   }
+}
+
+function parseKeys({ keys }: ListingJSON): string[] {
+  return keys.map(decodeName);
+}
+
+function parseEntries(page: ListingJSON): Entry[] {
+  if (!page.entries) return parseKeys(page).map((key) => ({ key, siblings: [] }));
+  return page.entries.map(({ key, values, context, etag }) => (
+    { key: decodeName(key), siblings: values.map(parseSibling), context, etag }
+  ));
+}
+
+/** Corrects the outcome of an error, because an earlier request of the same call may have been applied. */
+function markUnknown(error: StarlingError): StarlingError {
+  return Object.assign(error, { outcome: "unknown", message: error.message.replace(/not_applied$/, "unknown") });
 }
 
 /** A compare-and-swap must get no context, or the cluster would accept it in buckets where several can succeed. */

@@ -1,7 +1,7 @@
 import { decodeField, decodeName, encodeField, encodeText, formatDuration, type Query, type Text } from "./encoding.js";
 import { badRequest } from "./errors.js";
-import { type ChangeOptions, checkOptions, type RequestOptions, type WriteOptions } from "./options.js";
-import { fetchPages } from "./paging.js";
+import { type ChangeOptions, checkOptions, type PageOptions, type RequestOptions, type WriteOptions } from "./options.js";
+import { fetchItems, fetchPage, type Listing, type Page } from "./paging.js";
 import { LONG_TIMEOUT, type Transport } from "./transport.js";
 
 /** The result of a change to a collection. */
@@ -12,11 +12,6 @@ export interface Changed {
   removed: number;
   /** The new values of the items that were incremented. */
   values: Record<string, number>;
-}
-
-interface PageOptions extends RequestOptions {
-  /** The number of items to fetch per request, up to 1000. */
-  pageSize?: number;
 }
 
 export interface ScoreOptions extends PageOptions {
@@ -70,7 +65,17 @@ export class Counter extends DataType {
   }
 }
 
-class Collection extends DataType {
+abstract class Collection<Item, Options extends PageOptions = PageOptions> extends DataType {
+  /** Yields the items. It fetches pages as the loop proceeds, so the result is not a snapshot. */
+  async *items(options?: Options): AsyncGenerator<Item> {
+    yield* fetchItems(this.transport, this.list(options));
+  }
+
+  /** Returns one page of `items`. */
+  async itemsPage(options?: Options): Promise<Page<Item>> {
+    return fetchPage(this.transport, this.list(options));
+  }
+
   async count(options?: RequestOptions): Promise<number> {
     return (await this.read<{ count: number }>({ count: true }, options)).count;
   }
@@ -85,13 +90,11 @@ class Collection extends DataType {
     return { added, removed, values: Object.fromEntries(Object.entries(values).map(([name, value]) => [decodeField(name), value])) };
   }
 
-  protected readPages<Items>(options: PageOptions, query?: Query): AsyncGenerator<{ items: Items }> {
-    return fetchPages(this.transport, { path: this.path, options, query: { ...query, limit: options.pageSize } });
-  }
+  protected abstract list(options?: Options): Listing<Item>;
 }
 
-/** A set of strings. If one client adds an item while another removes it, the item stays. */
-export class ItemSet extends Collection {
+/** A set of strings, in bytewise order. If one client adds an item while another removes it, the item stays. */
+export class ItemSet extends Collection<string> {
   /** Adds items, and returns how many of them were new. */
   async add(items: string[], options?: ChangeOptions): Promise<number> {
     return (await this.change({ add: items }, options)).added;
@@ -108,15 +111,14 @@ export class ItemSet extends Collection {
     return (await this.read<{ items: Text[] }>({ item }, options)).items.length > 0;
   }
 
-  /** Yields the items in bytewise order. */
-  async *items(options: PageOptions = {}): AsyncGenerator<string> {
-    checkOptions("a read of a counter, collection or expiry", options);
-    for await (const { items } of this.readPages<Text[]>(options)) yield* items.map(decodeName);
+  protected list(options: PageOptions = {}): Listing<string> {
+    checkOptions("a listing of items", options);
+    return { path: this.path, options, parse: ({ items }: { items: Text[] }) => items.map(decodeName) };
   }
 }
 
 /** A collection whose items have values. For one item, the later write wins and all increments count. */
-class Mapping<V extends string | number> extends Collection {
+abstract class Mapping<V extends string | number, Options extends PageOptions = PageOptions> extends Collection<[string, V], Options> {
   /** Assigns values, and returns how many of the items were new. */
   async set(values: Record<string, V>, options?: ChangeOptions): Promise<number> {
     return (await this.change({ set: values }, options)).added;
@@ -138,36 +140,35 @@ class Mapping<V extends string | number> extends Collection {
   }
 }
 
-/** Fields with string values. */
+/** Fields with string values. Pages follow the bytewise order of the fields, but the items of one page have no particular order. */
 export class Hash extends Mapping<string> {
   async get(field: string, options?: RequestOptions): Promise<string | undefined> {
     return Object.values((await this.read<{ items: Record<string, Text> }>({ field }, options)).items).map(decodeName)[0];
   }
 
-  /** Yields the fields and their values, in no particular order. */
-  async *items(options: PageOptions = {}): AsyncGenerator<[string, string]> {
-    checkOptions("a read of a counter, collection or expiry", options);
-    for await (const { items } of this.readPages<Record<string, Text>>(options)) {
-      for (const [field, value] of Object.entries(items)) yield [decodeField(field), decodeName(value)];
-    }
+  protected list(options: PageOptions = {}): Listing<[string, string]> {
+    checkOptions("a listing of items", options);
+    return {
+      path: this.path, options,
+      parse: ({ items }: { items: Record<string, Text> }) => Object.entries(items).map(([f, value]) => [decodeField(f), decodeName(value)]),
+    };
   }
 }
 
 type ScoresJSON = { item: Text; score: number }[];
 
-/** Items with scores. */
-export class SortedSet extends Mapping<number> {
+/** Items with scores, ordered by score. */
+export class SortedSet extends Mapping<number, ScoreOptions> {
   async score(item: string, options?: RequestOptions): Promise<number | undefined> {
     return (await this.read<{ items: ScoresJSON }>({ item }, options)).items[0]?.score;
   }
 
-  /** Yields the items and their scores, ordered by score. */
-  async *items(options: ScoreOptions = {}): AsyncGenerator<[string, number]> {
+  protected list(options: ScoreOptions = {}): Listing<[string, number]> {
     checkOptions("a listing of scores", options);
-    const query = { by: "score", from: options.min, to: options.max, order: options.reverse ? "desc" : undefined };
-    for await (const { items } of this.readPages<ScoresJSON>(options, query)) {
-      for (const { item, score } of items) yield [decodeName(item), score];
-    }
+    return {
+      path: this.path, options, query: { by: "score", from: options.min, to: options.max, order: options.reverse ? "desc" : undefined },
+      parse: ({ items }: { items: ScoresJSON }) => items.map(({ item, score }) => [decodeName(item), score]),
+    };
   }
 }
 

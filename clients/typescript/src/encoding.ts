@@ -98,7 +98,7 @@ export function formatPath(route: string, ...names: string[]): string {
   return path;
 }
 
-export type Query = Record<string, string | number | boolean | undefined>;
+export type Query = Record<string, string | number | bigint | boolean | undefined>;
 
 export function formatQuery(query: Query): string {
   let text = "";

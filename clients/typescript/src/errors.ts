@@ -37,6 +37,23 @@ export interface ErrorJSON {
   final?: boolean;
 }
 
+/** The things that nodes of release 0.8 lack, each with a part of their refusal, which blames the request instead. */
+const REFUSALS = {
+  "indexes": "a bucket name cannot contain a slash",
+  "queries of indexes": "this route accepts prefix, after, start, end, order, include, limit, siblings, any_n, n,",
+  "patches": "this path does not support the method",
+  "patches in batches": '; a request has "get", "put", "delete" or "check",',
+  "deletes by prefix": "missing key",
+};
+
+export type Feature = keyof typeof REFUSALS;
+
+/** Rewrites the message of an error if it says that the node lacks the feature. */
+export function explainRefusal(body: ErrorJSON, feature?: Feature): ErrorJSON {
+  if (!feature || !body.message.includes(REFUSALS[feature])) return body;
+  return { ...body, message: `the node does not support ${feature}: upgrade the cluster to release 0.9` };
+}
+
 /** Converts an error response to the error of one attempt. */
 export function parseError(status: number, body: ErrorJSON, isWrite: boolean): StarlingError {
   const outcome = isWrite ? (body.outcome ?? (status >= 500 ? "unknown" : "not_applied")) : undefined;

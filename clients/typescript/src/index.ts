@@ -5,8 +5,11 @@ export type { Changed, Counter, Hash, ItemSet, ScoreOptions, SortedSet } from ".
 export type { Duration } from "./encoding.js";
 export { type Outcome, StarlingError } from "./errors.js";
 export type { ChangeEvent, FeedEvent, FeedPage, Omitted, WatchEvent, WatchOptions } from "./feed.js";
+export type { IndexDefinition, IndexedValue, IndexInfo, QueryOptions } from "./indexes.js";
 export type {
-  ChangeOptions, ClientOptions, DeleteOptions, GetOptions, ListOptions, PutOptions, Quorum, RequestOptions, UpdateOptions, WriteOptions,
+  ChangeOptions, ClientOptions, DeleteOptions, GetOptions, ListOptions, PageOptions, PatchOptions, PrefixOptions, PutOptions, Quorum,
+  RequestOptions, UpdateOptions, WriteOptions,
 } from "./options.js";
+export type { Page } from "./paging.js";
 export type { BucketInfo, NewProperties, Properties } from "./properties.js";
-export { type Entry, json, Sibling, type Value, type Written } from "./values.js";
+export { type Deleted, type Entry, json, type MergePatch, type Patched, Sibling, type Value, type Written } from "./values.js";

@@ -103,16 +103,35 @@ export interface UpdateOptions extends RequestOptions, Conditions, Pick<PutOptio
   keepTTL?: boolean;
 }
 
-export interface ListOptions extends RequestOptions {
+export interface PatchOptions extends WriteOptions {
+  /** An ETag that the key must have. */
+  ifMatch?: string;
+  /** Creates a key that has no value, instead of failing with the code "not_found". */
+  create?: boolean;
+}
+
+export interface PageOptions extends RequestOptions {
+  /** The maximum number of keys or items to return. */
+  limit?: number;
+  /** The cursor in `Page.next`. A listing of keys, a set and a hash also take a name. */
+  after?: string;
+  /** The number of keys or items to fetch per request, up to 1000. */
+  pageSize?: number;
+}
+
+export interface ListOptions extends PageOptions {
   prefix?: string;
   /** The lowest key, inclusive. */
   start?: string;
   /** The upper bound, exclusive. */
   end?: string;
-  /** Continues an earlier listing after this key. */
-  after?: string;
   reverse?: boolean;
-  /** The number of keys to fetch per request, up to 1000. */
+}
+
+export interface PrefixOptions extends Pick<RequestOptions, "timeout" | "signal"> {
+  /** The cursor in `Deleted.next`. */
+  after?: string;
+  /** The number of keys to delete per request, up to 1000. */
   pageSize?: number;
 }
 
@@ -130,8 +149,13 @@ const ACCEPTED = {
   "a client": "endpoints url token allowTokenOverHttp fetch attempts discovery steering onRetry now",
   "a read": `${READ} context monotonic exact`,
   "a read of a counter, collection or expiry": READ,
-  "a listing of keys": `${READ} prefix start end after reverse`,
-  "a listing of scores": `${READ} min max reverse`,
+  "a listing of keys": `${READ} after limit prefix start end reverse`,
+  "a listing of items": `${READ} after limit`,
+  "a listing of scores": `${READ} after limit min max reverse`,
+  "a query": `${READ} after limit group equals start end reverse values`,
+  "the definition of an index": "json type perGroup unique name ready progress skipped",
+  "a patch": `${EVERY_CALL} monotonic exact writeId ifMatch create`,
+  "a delete by prefix": "timeout signal pageSize after items",
   "a watch": `${READ} prefix cursor fromNow reconnect`,
   "a put": REPLACE,
   "an update": `${REPLACE} keepTTL`,
@@ -142,7 +166,7 @@ const ACCEPTED = {
   "a batch": `${EVERY_CALL} monotonic exact`,
   "an atomic batch": `${EVERY_CALL} monotonic exact writeId`,
   "a request in a batch": `${REQUEST} writeId`,
-  "a request in an atomic batch": REQUEST,
+  "a request in an atomic batch": `${REQUEST} create`,
   "a request for buckets or tokens": `${EVERY_CALL} monotonic exact`,
   "a deletion of properties": `${EVERY_CALL} monotonic exact keepKeys`,
   "a replica": "url bucket prefix merge store onError token allowTokenOverHttp fetch now steering",
@@ -157,9 +181,12 @@ const acceptedSets = new Map(Object.entries(ACCEPTED).map(([call, names]) => [ca
 /** Without one of these options, a write would be unconditional, or could count twice. */
 const VITAL_OPTION = /^(if|exclusiv|write.?id)/i;
 const WRITE_CALLS = new Set<keyof typeof ACCEPTED>([
-  "a put", "an update", "a delete", "a write of a counter, collection or expiry",
+  "a put", "an update", "a patch", "a delete", "a write of a counter, collection or expiry",
   "a batch", "an atomic batch", "a request in a batch", "a request in an atomic batch",
 ]);
+
+/** In these calls, any dropped option could delete or return keys that the caller does not mean, or leave a field without its rule. */
+const STRICT_CALLS = new Set<keyof typeof ACCEPTED>(["a query", "the definition of an index", "a delete by prefix"]);
 
 /** The warnings that have been printed. The bound holds for a program that passes objects with ever new field names. */
 const warnings = new Set<string>();
@@ -180,7 +207,7 @@ export function checkOptions(call: keyof typeof ACCEPTED, options: object = {}):
     const simplify = (text: string) => text.toLowerCase().replaceAll("_", "");
     const meant = [...(accepted ?? [])].find((known) => simplify(known) === simplify(name));
     const message = `${call} takes no option "${name}": ${meant ? `write ${meant}` : "remove it, or give it to a call that takes it"}`;
-    if (WRITE_CALLS.has(call) && VITAL_OPTION.test(name)) throw badRequest(message);
+    if (STRICT_CALLS.has(call) || (WRITE_CALLS.has(call) && VITAL_OPTION.test(name))) throw badRequest(message);
     if (!warnings.has(message) && warnings.size < MAX_WARNINGS) {
       warnings.add(message);
       console.warn(`starling: ${message}`);

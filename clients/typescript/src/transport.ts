@@ -1,6 +1,6 @@
 import { type Answer, RetryLog } from "./confirm.js";
 import { formatDuration, formatQuery, parseDuration, type Query, toBytes } from "./encoding.js";
-import { badRequest, convertNetworkError, parseError, readErrorBody, StarlingError } from "./errors.js";
+import { badRequest, convertNetworkError, explainRefusal, type Feature, parseError, readErrorBody, StarlingError } from "./errors.js";
 import { FetchSender, type HttpResponse, type Observer, type ResponseHeaders, type Sender, trimSpaces } from "./http.js";
 import { findNodeSender } from "./node/sender.js";
 import type { ClientOptions, WriteOptions } from "./options.js";
@@ -33,7 +33,7 @@ export const inBrowser = "document" in globalThis || "importScripts" in globalTh
 
 /** A request that may be sent several times. */
 export interface Request {
-  method: "GET" | "PUT" | "POST" | "DELETE";
+  method: "GET" | "PUT" | "POST" | "PATCH" | "DELETE";
   path: string;
   options: WriteOptions;
   query?: Query;
@@ -52,6 +52,8 @@ export interface Request {
   allowMissing?: boolean;
   /** Says that the caller has another way if the condition fails or too few replicas reply, so that waiting would only delay it. */
   hasFallback?: boolean;
+  /** Set if nodes of release 0.8 refuse the request. */
+  feature?: Feature;
   /** Leaves the body of a successful response unread, in `Reply.stream`. */
   stream?: boolean;
   /** Every response can advance the session's token. */
@@ -106,6 +108,11 @@ export class Reply {
     return (this.answers ?? []).some(({ error }) => error?.code === "write_id_expired" || error?.code === "precondition");
   }
 
+  /** Throws unless a response with a value has the headers that a node adds. */
+  checkOrigin(): void {
+    if (!this.headers.has(CONTEXT) && !this.headers.has("x-starling-checksum")) throw this.reject("lacks Starling's headers");
+  }
+
   /** Returns the error for a response that reports success, but cannot have come from a node. */
   reject(problem: string): StarlingError {
     const message = `the response of ${this.endpoint.url} ${problem}: check that the address leads to Starling`;
@@ -154,6 +161,11 @@ class Call implements History {
 
   get inDoubt(): boolean {
     return this.#mayBeApplied || this.#overtaken > 0;
+  }
+
+  /** Whether the request changes keys. A delete by prefix does that without a write ID. */
+  get hasOutcome(): boolean {
+    return this.request.write !== undefined || this.request.feature === "deletes by prefix";
   }
 
   /** Whether the client has generated the write IDs. The caller's own may have been sent before, so its attempts cannot be numbered. */
@@ -224,7 +236,7 @@ class Call implements History {
   /** Records the error of one attempt, and makes it describe the whole request. */
   recordFailure(error: StarlingError): StarlingError {
     this.#mayBeApplied ||= error.outcome === "unknown" || (inBrowser && (error.status ?? 0) >= 500);
-    error.outcome = this.request.write && (this.inDoubt && !error.final ? "unknown" : "not_applied");
+    error.outcome = !this.hasOutcome ? undefined : this.inDoubt && !error.final ? "unknown" : "not_applied";
     error.message = `${this.request.method} ${this.request.path}: ${error.message}${error.outcome ? `; outcome ${error.outcome}` : ""}`;
     return Object.assign(error, { attempts: this.attempts, writeId: this.writeId, context: this.request.headers?.[CONTEXT] });
   }
@@ -345,7 +357,9 @@ export class HttpTransport implements Transport {
     for (;;) {
       const reply = await this.#exchange(endpoint, call, { ...exchange, token });
       const error = findError(reply);
-      if (error?.code === "not_ready") endpoint.markFailed();
+      // An index that is being built must not keep other requests from the node.
+      const isUnready = error?.code === "not_ready" && call.request.feature !== "indexes" && call.request.feature !== "queries of indexes";
+      if (isUnready) endpoint.markFailed();
       else endpoint.markResponded();
       if (!error || (call.request.allowMissing && error.code === "not_found")) {
         call.token = token;
@@ -354,7 +368,7 @@ export class HttpTransport implements Transport {
       const notBefore = performance.now() + Math.min(MAX_RETRY_AFTER, 1000 * Number(reply.headers.get("retry-after")) || 0);
       (call.notBefore ??= new Map()).set(endpoint, notBefore);
       // Other errors concern one key or one token, so other requests need not wait.
-      if (error.code === "overloaded" || error.code === "not_ready") endpoint.busyUntil = notBefore;
+      if (error.code === "overloaded" || isUnready) endpoint.busyUntil = notBefore;
 
       if (reply.status === 401 && token && !endpoint.getsToken) {
         const message = `the token was not sent, because plain HTTP to ${endpoint.url} would expose it: ` +
@@ -547,7 +561,7 @@ interface Upload {
 
 function findError({ status, body, call }: Reply): StarlingError | undefined {
   if ((status >= 200 && status <= 300) || status === 304) return;
-  return parseError(status, readErrorBody(status, decoder.decode(body)), call.request.write !== undefined);
+  return parseError(status, explainRefusal(readErrorBody(status, decoder.decode(body)), call.request.feature), call.hasOutcome);
 }
 
 function buildQuery({ query, write, options: { n, r, w, sync, timeout } }: Request): string {

@@ -12,9 +12,36 @@ interface FullValue {
 /** Data to store, optionally with a content type and metadata. Strings are stored as UTF-8. Any other object needs `json`. */
 export type Value = string | Uint8Array | FullValue;
 
-/** Returns a value that holds `data` as JSON. */
+/** Returns a value that holds `data` as JSON. A bigint is stored as an exact number. */
 export function json(data: unknown, meta?: Record<string, string>): Value {
-  return { data: JSON.stringify(data), contentType: "application/json", meta };
+  let text: string;
+  try {
+    text = JSON.stringify(data);
+  } catch {
+    text = JSON.stringify(data, (_, value) => encodeBigInt(value)); // A replacer would slow down all other documents.
+  }
+  return { data: text, contentType: "application/json", meta };
+}
+
+/** Older browsers lack JSON.rawJSON, so JSON.stringify throws its usual error there. */
+function encodeBigInt(value: unknown): unknown {
+  return typeof value === "bigint" ? ((JSON as { rawJSON?(text: string): unknown }).rawJSON?.(String(value)) ?? value) : value;
+}
+
+/** The fields to change, or their JSON text. Null removes a field, and undefined leaves it unchanged. */
+export type MergePatch = object | string;
+
+/** Returns the JSON text of a patch. */
+export function encodePatch(patch: MergePatch): string | Uint8Array {
+  if (typeof patch === "string" || patch instanceof Uint8Array) return patch;
+  if (typeof patch !== "object" || patch === null) throw badRequest("a patch must be an object, or its JSON text");
+  if (Object.keys(patch).join() === "data,contentType,meta") throw badRequest("pass the patch itself, without json()");
+  return JSON.stringify(patch, (name, value) => {
+    // JSON.stringify turns these into null.
+    const isInvalid = typeof value === "number" && !Number.isFinite(value);
+    if (isInvalid) throw badRequest(`the field "${name}" is ${value}, which would remove it: use a finite number`);
+    return encodeBigInt(value);
+  });
 }
 
 const decoder = new TextDecoder();
@@ -68,6 +95,20 @@ export interface Written {
   writeId: string;
   /** The types of the collections that a delete has left, such as "set". */
   holds?: string[];
+}
+
+/** The result of a successful patch. */
+export interface Patched extends Written {
+  /** The patched document. If an earlier attempt was applied, it is the current document, or undefined if that cannot be read. */
+  value?: Sibling;
+}
+
+/** The result of one request of a delete by prefix. */
+export interface Deleted {
+  /** The number of keys that were deleted, without those that a failed attempt had deleted. */
+  count: number;
+  /** Undefined on the last page. Otherwise pass it as `after`. */
+  next?: string;
 }
 
 export interface ValueJSON {

@@ -5,7 +5,7 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { test } from "node:test";
 import { brotliCompressSync, gzipSync } from "node:zlib";
-import { Client, type ClientOptions, type StarlingError, type Value } from "../src/index.js";
+import { Client, type ClientOptions, json, type StarlingError, type Value } from "../src/index.js";
 import { detectSizeLimit } from "../src/proxies.js";
 
 type Sent = { url: URL; headers: Headers; body: string; signal: AbortSignal };
@@ -203,7 +203,7 @@ test("any other dropped option gets one warning, and the request is sent", async
     ['"exact"', (options) => bucket.counter("k").get(options), { exact: true }],
     ['"reverse"', (options) => bucket.set("k").items(options).next(), { reverse: true }],
     ['"min"', (options) => bucket.sortedSet("k").count(options), { min: 1 }],
-    ['"limit"', (options) => bucket.keys(options).next(), { limit: 1 }],
+    ['"offset"', (options) => bucket.keys(options).next(), { offset: 1 }],
     ['"since"', (options) => bucket.watch(options).next(), { since: "c" }],
   ];
   const { client, bucket, sent } = connect(() => Response.json({ code: "forbidden", message: "no" }, { status: 403 }));
@@ -214,6 +214,53 @@ test("any other dropped option gets one warning, and the request is sent", async
     assert.match(String(warn.mock.calls[i].arguments[0]), new RegExp(message));
   }
   assert.equal(sent.length, 2 * requests.length);
+});
+
+test("an iteration requests only what its limit needs", async () => {
+  const pages = [{ keys: ["a"], next: "1" }, { keys: [], next: "2" }, { keys: ["b", "c"], next: "3" }];
+  const { bucket, sent } = connect(() => Response.json(pages.shift()));
+  const keys = [];
+  for await (const { key } of bucket.query("i", { limit: 3, values: false })) keys.push(key);
+  assert.deepEqual(keys, ["a", "b", "c"]);
+  assert.ok((await bucket.keys({ limit: 0 }).next()).done);
+  assert.deepEqual(sent.map(({ url }) => url.search), ["?index=i&limit=3", "?index=i&after=1&limit=2", "?index=i&after=2&limit=2"]);
+});
+
+test("arguments that would select other keys, or change other fields, are refused", async () => {
+  const { bucket, sent } = connect(written);
+  for (const request of [
+    () => bucket.queryPage("i", { equals: undefined }),
+    () => bucket.queryPage("i", { equals: null as never }),
+    () => bucket.queryPage("i", { equal: "a" } as never),
+    () => bucket.createIndex("i", { json: "/a", uniq: true } as never),
+    () => bucket.deletePrefix(""),
+    () => bucket.deletePrefix("a", { end: "ab" } as never),
+    () => bucket.patch("k", { a: NaN }),
+    () => bucket.patch("k", json({ a: 1 })),
+    () => bucket.patch("k", { a: 1 }, { ifMatch: undefined }),
+  ]) {
+    await assert.rejects(request, { code: "bad_request" }, String(request));
+  }
+  assert.deepEqual(sent, []);
+});
+
+test("a bigint is stored as an exact number", async () => {
+  const { bucket, sent } = connect(written);
+  await bucket.put("k", json({ id: 2n ** 63n - 1n }), { overwrite: true });
+  assert.equal(sent[0].body, '{"id":9223372036854775807}');
+});
+
+test("the creation of a unique index outlasts the attempts", async () => {
+  const replies = [failure(503, "not_ready"), failure(503, "not_ready"), Response.json({ name: "i" })];
+  await connect(() => replies.shift()!, { attempts: 1 }).bucket.createIndex("i", { json: "/a", unique: true });
+  assert.deepEqual(replies, []);
+});
+
+test("a failure after a deleted page has an unknown outcome", async () => {
+  const replies = [failure(403, "lacks_role"), Response.json({ deleted: 1, next: "a" }), failure(403, "lacks_role")];
+  const { bucket } = connect(() => replies.shift()!);
+  await assert.rejects(bucket.deletePrefix("a"), { outcome: "not_applied" });
+  await assert.rejects(bucket.deletePrefix("a"), { outcome: "unknown" });
 });
 
 test("calls can share their options, and take an entry for its context", async () => {

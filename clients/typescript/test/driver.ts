@@ -2,10 +2,13 @@
 import { createInterface } from "node:readline";
 import { toName } from "../src/encoding.js";
 import {
-  type BatchRequest, type Bucket, Client, type Entry, type Session, type Sibling, StarlingError, type WatchEvent,
+  type BatchRequest, type Bucket, Client, type Entry, type Page, type Session, type Sibling, StarlingError, type WatchEvent,
 } from "../src/index.js";
 
-type Step = Record<"op" | "bucket" | "key" | "value" | "rival" | "item" | "prefix" | "token" | "type", string> & {
+type Step = Record<"op" | "bucket" | "key" | "value" | "rival" | "item" | "prefix" | "token" | "type" | "index" | "json", string> & {
+  patch: object;
+  perGroup?: boolean;
+  unique?: boolean;
   endpoints: string[];
   items: string[];
   amount: number;
@@ -79,10 +82,27 @@ async function perform(op: string, step: Step): Promise<object> {
     case "expires": return { hours: countHours(await bucket.expires(key)) };
     case "keys": return { result: await collect(bucket.keys(options)) };
     case "entries": return { result: (await collect(bucket.entries(options))).map(describeEntry) };
+    case "keys.page": return bucket.keysPage(options);
+    case "entries.page": return describePage(await bucket.entriesPage(options));
+    case "query": return { result: (await collect(bucket.query(step.index, options))).map(describeEntry) };
+    case "query.page": return describePage(await bucket.queryPage(step.index, options));
+    case "set.page": return bucket.set(key).itemsPage(options);
+    case "hash.page": return bucket.hash(key).itemsPage(options);
+    case "zset.page": return bucket.sortedSet(key).itemsPage(options);
+    case "patch": return bucket.patch(key, step.patch, options).then(({ value, etag }) => ({ document: value?.text() ?? "", etag }));
+    case "deletePrefix": return { result: await bucket.deletePrefix(step.prefix, options) };
+    case "deletePrefix.page": return bucket.deletePrefixPage(step.prefix, options);
+    case "index.create": {
+      const { json, type, perGroup, unique } = step;
+      return { result: await bucket.createIndex(step.index, { json, type: type as "number", perGroup, unique }) };
+    }
+    case "index.wait": return bucket.waitForIndex(step.index);
+    case "index.drop": return { result: await bucket.dropIndex(step.index) };
+    case "index.list": return { result: (await bucket.indexes()).map(Object.values) };
     case "batch":
     case "atomic": {
-      const requests = step.requests.map(({ op, key, value, meta, options }) => (
-        { op, key, ...options, bucket: bucket.name, value: { data: value, meta } }
+      const requests = step.requests.map(({ op, key, value, meta, patch, options }) => (
+        { op, key, ...options, bucket: bucket.name, value: patch ?? { data: value, meta } }
       ));
       return { result: (await (session ?? client)[op](requests as BatchRequest[])).map(describeEntry) };
     }
@@ -113,12 +133,12 @@ async function useDataType(op: string, bucket: Bucket, step: Step): Promise<unkn
     case "set.add": return bucket.set(key).add(items, options);
     case "set.remove": return bucket.set(key).remove(items, options);
     case "set.has": return bucket.set(key).has(item);
-    case "set.items": return collect(bucket.set(key).items());
+    case "set.items": return collect(bucket.set(key).items(step.options));
     case "set.delete": return bucket.set(key).delete();
     case "hash.set": return bucket.hash(key).set(fields, options);
     case "hash.add": return bucket.hash(key).add(item, amount, options);
     case "hash.get": return bucket.hash(key).get(item);
-    case "hash.items": return Object.fromEntries(await collect(bucket.hash(key).items()));
+    case "hash.items": return Object.fromEntries(await collect(bucket.hash(key).items(step.options)));
     case "zset.set": return bucket.sortedSet(key).set(scores, options);
     case "zset.score": return bucket.sortedSet(key).score(item);
     case "zset.count": return bucket.sortedSet(key).count();
@@ -147,6 +167,15 @@ function describeEntry({ siblings, error, ...rest }: Entry & { error?: StarlingE
   return { ...rest, values: sortValues(siblings), meta, hours: countHours(siblings[0]?.expires) };
 }
 
+function describePage({ items, next }: Page<Entry>): object {
+  return { items: items.map(describeEntry), next };
+}
+
+/** Keeps large integers exact. */
+function reviveInteger(_: string, value: unknown, { source = "" }: { source?: string } = {}): unknown {
+  return /^-?\d{16,}$/.test(source) ? BigInt(source) : value;
+}
+
 function describeError(error: unknown): object {
   if (!(error instanceof StarlingError)) throw error;
   const { code, message, outcome, attempts, writeId, context } = error;
@@ -154,7 +183,7 @@ function describeError(error: unknown): object {
 }
 
 for await (const line of createInterface({ input: process.stdin })) {
-  const [op, step] = JSON.parse(line);
+  const [op, step] = JSON.parse(line, reviveInteger);
   const signal = step.deadline ? AbortSignal.timeout(1000 * step.deadline) : undefined;
   if (signal) step.options = { ...step.options, signal };
   const result = await perform(op, step).catch((error) => signal?.aborted ? { error: "canceled" } : describeError(error));
