@@ -33,9 +33,14 @@ func TestExamples(t *testing.T) {
 	cluster := clustertest.New(t, 3, 3)
 	cluster.Redis = true
 	nodes := cluster.StartFounders()
-	for _, name := range []string{"example-carts", "example-locks", "example-sessions"} { // turning homes on needs all members
-		mustSend(t, http.MethodPut, nodes[0].Admin, "/v1/buckets/"+name, `{"home": true}`, http.StatusOK)
+	for _, name := range []string{"example-carts", "example-locks", "example-sessions", "example-registry~tag"} {
+		mustSend(t, http.MethodPut, nodes[0].Admin, "/v1/buckets/"+name, `{"home": true}`, http.StatusOK) // this needs all members
 	}
+	clustertest.Await(t, "the unique index, which also needs all members", func() bool {
+		const path = "/v1/buckets/example-registry~tag/indexes/email"
+		status, _ := clustertest.Send(http.MethodPut, nodes[0].Admin, path, `{"json": "/email", "unique": true}`)
+		return status == http.StatusOK
+	})
 	nodes[0].Kill()
 
 	// The examples mostly wait, so they all run concurrently, regardless of the -parallel flag.
