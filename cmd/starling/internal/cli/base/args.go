@@ -6,13 +6,12 @@ import (
 	"reflect"
 	"strings"
 	"time"
-	"unicode"
-	"unicode/utf8"
 
 	"github.com/alecthomas/kong"
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/base/duration"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -121,23 +120,5 @@ func QuoteKey(key kv.Key) string {
 	return ShellQuote(text)
 }
 
-// ShellQuote quotes a word for a shell, if necessary. Unprintable characters are escaped in the
-// $'...' form of bash, zsh and POSIX 2024, so that they do not reach the terminal.
-func ShellQuote(word string) string {
-	const safe = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_-./:@+,"
-	switch {
-	case word != "" && strings.Trim(word, safe) == "":
-		return word
-	case utf8.ValidString(word) && !strings.ContainsFunc(word, func(r rune) bool { return !unicode.IsPrint(r) }):
-		return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
-	}
-	quoted := []byte("$'")
-	for _, b := range []byte(word) {
-		if strings.IndexByte(safe, b) >= 0 {
-			quoted = append(quoted, b)
-		} else {
-			quoted = fmt.Appendf(quoted, `\%03o`, b)
-		}
-	}
-	return string(quoted) + "'"
-}
+// ShellQuote is [shell.Quote].
+func ShellQuote(word string) string { return shell.Quote(word) }

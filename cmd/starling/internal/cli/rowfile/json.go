@@ -12,6 +12,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/exportfile"
 )
 
@@ -120,18 +121,50 @@ func (o object) extractKey(names []string) ([]string, error) {
 		raw, err := o.findField(name)
 		switch {
 		case err != nil:
+			err = fmt.Errorf("%w%s", err, o.suggestKeyField(name))
 		case raw[0] == '"':
 			parts[i], err = decodeString(raw)
-		case len(bytes.Trim(raw, "-0123456789")) == 0: // other numbers have several spellings, such as 1.0 and 1e0
+		case isInteger(raw):
 			parts[i] = string(raw)
 		default:
-			err = fmt.Errorf("the key field %q is %#.60q: make it a string or an integer, or choose another field", name, raw)
+			err = fmt.Errorf("the key field %q is %#.60q: make it a string or an integer, or choose another field%s",
+				name, raw, o.suggestKeyField(name))
 		}
 		if err != nil {
 			return nil, err
 		}
 	}
 	return parts, nil
+}
+
+// isInteger reports whether a JSON value is an integer. Other numbers make no keys, because they have several spellings, such
+// as 1.0 and 1e0.
+func isInteger(raw []byte) bool { return len(bytes.Trim(raw, "-0123456789")) == 0 }
+
+// suggestKeyField returns a hint with a nested field that can be a key and has the name in its path, or "". Dumps wrap their keys
+// that way: MongoDB as _id.$oid, and DynamoDB as Item.id.S.
+func (o object) suggestKeyField(name string) string {
+	const maxDepth = 4
+	if path := o.findKeyPath("", name, maxDepth); path != "" {
+		return "; to use the nested field, give " + shell.Flag("--key-field", path)
+	}
+	return ""
+}
+
+func (o object) findKeyPath(prefix, name string, depth int) string {
+	const maxPathBytes = 200
+	for field, raw := range o.iterateFields {
+		switch path := prefix + string(field); {
+		case len(path) > maxPathBytes:
+		case raw[0] == '{' && depth > 1 && !bytes.ContainsRune(field, '.'): // findField ends an outer name at its first dot
+			if found := object(raw).findKeyPath(path+".", name, depth-1); found != "" {
+				return found
+			}
+		case prefix != "" && path != name && (raw[0] == '"' || isInteger(raw)) && strings.Contains("."+path+".", "."+name+"."):
+			return path
+		}
+	}
+	return ""
 }
 
 func (p *jsonParser) extractValue(fields object) (value, contentType string, err error) {

@@ -137,6 +137,10 @@ func TestErrorsNameLineAndCause(t *testing.T) {
 		{"{\"id\":1}\n{\"id\":2,\n\"v\":{},\n\"w\":x\n}", "on line 4"},
 		{`{"id":1,"v":{"a":"}`, "line 1: the object has no closing brace"},
 		{`{"id":"` + strings.Repeat("a", maxRowBytes) + `"}`, "line 1: the object is larger than 16 MiB"},
+		{`{"id":{"$oid":"65a0"}}`, `line 1: the key field "id" is ` + "`" + `{"$oid":"65a0"}` + "`" +
+			": make it a string or an integer, or choose another field; to use the nested field, give --key-field 'id.$oid'"},
+		{`{"Item":{"name":{"S":"tea"},"id":{"S":"a1"}}}`, `line 1: the field "id" is not among ["Item"]: add it, or choose another field; ` +
+			"to use the nested field, give --key-field Item.id.S"},
 		{`[{"id":1},{"ID":2}]`, `line 1: object 2: the field "id" is not among ["ID"]`},
 		{`{"rows":[{"id":1}]}`, `jq -c '."rows"[]'`},
 		{`[["id"]]`, "line 1: found '[' instead of a JSON object"},
