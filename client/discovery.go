@@ -40,6 +40,8 @@ type discoveryState struct {
 	cancel  context.CancelFunc // cancels the running search for nodes; nil if none is running
 	running sync.WaitGroup
 
+	afterFirstCall sync.Once // runs a round for [Client.Call]
+
 	// lastRoster is the most recently received member list. The first list determines the cluster's ID. Later
 	// lists with another ID are ignored, because another cluster may have taken over an address.
 	lastRoster roster

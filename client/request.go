@@ -48,6 +48,7 @@ type request struct {
 	flight      *flight       // the current attempt, if the rules for silent nodes apply to it
 	backup      *backup       // set if other attempts may start beside the current one
 	retries     *retryLog     // set in the attempts that start before the result of a first attempt has been reported
+	call        *Call         // set for a request of [Client.Call]
 
 	// encodeBody is set if the write ID goes into the body instead of a header.
 	encodeBody func(kv.WriteID) ([]byte, error)
@@ -55,6 +56,10 @@ type request struct {
 
 func (r *request) validate() error {
 	switch {
+	case r.call != nil:
+		if !strings.HasPrefix(r.path, "/") {
+			return errors.New("the path must begin with a slash, as in /buckets")
+		}
 	case r.path == "":
 		return errors.Join(r.key.Validate(), r.header.validate())
 	case strings.HasPrefix(r.path, "/kv/"), strings.HasPrefix(r.path, "/buckets/"):
@@ -175,6 +180,9 @@ func (c *Client) makeAttempts(ctx context.Context, req *request, run *attemptLog
 
 // makeAttempt sets the parts of a request that depend on its earlier attempts, and sends it with [Client.tryWithBackup].
 func (c *Client) makeAttempt(ctx context.Context, e *endpoint, req *request, run *attemptLog) (r result, isFinal bool) {
+	if req.call != nil {
+		return c.attemptCall(ctx, e, *req), false
+	}
 	if run.needsNewID { // a backup must find the ID, or the two would write under different ones
 		if err := c.assignWriteID(ctx, e, req, run); err != nil {
 			return result{err: unsentError{err}}, false

@@ -37,11 +37,26 @@ func isControl(r rune) bool {
 
 // WriteValue writes stored data to standard output. A file or a pipe gets the exact bytes, and a terminal gets text.
 func WriteValue(env *Env, data []byte) error {
-	if env.IsOutputTerminal {
-		data = []byte(escapeControls(strings.ReplaceAll(string(data), "\r\n", "\n"), layoutControls))
-	}
-	_, err := env.Stdout.Write(data)
+	_, err := NewTextWriter(env.Stdout, env.IsOutputTerminal).Write(data)
 	return err
+}
+
+// NewTextWriter returns w, or for a terminal, a writer that escapes control characters. Each write must hold whole characters.
+func NewTextWriter(w io.Writer, isTerminal bool) io.Writer {
+	if isTerminal {
+		return textWriter{w}
+	}
+	return w
+}
+
+type textWriter struct{ terminal io.Writer }
+
+// Write implements [io.Writer].
+func (w textWriter) Write(data []byte) (int, error) {
+	if _, err := io.WriteString(w.terminal, escapeControls(strings.ReplaceAll(string(data), "\r\n", "\n"), layoutControls)); err != nil {
+		return 0, err
+	}
+	return len(data), nil
 }
 
 // ClearLine erases the current line of a terminal.

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/url"
 	"os"
 	"slices"
 	"strings"
@@ -16,10 +17,13 @@ import (
 
 	"github.com/dustin/go-humanize"
 
+	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/rowfile"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/wholekey"
+	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -33,6 +37,9 @@ const (
 	wholeKeyBytes = 4 << 20
 	wholeKeyLines = 50 // a node must write their items within one timeout
 )
+
+// lostResponseWait is how long after the start of a request a node may still be writing its lines.
+const lostResponseWait = schema.TransferTimeout + 15*time.Second
 
 // hasRoom reports whether a request with the given numbers of bytes and lines can take the next line.
 func hasRoom(size, lines, maxLines int, next sourceLine) bool {
@@ -117,13 +124,16 @@ func (c Import) importFrom(ctx context.Context, env *base.Env, in io.Reader, key
 	if err := (kv.Key{Bucket: out.Bucket, Name: "any"}).Validate(); err != nil {
 		return base.Usagef("%w: choose the target with --bucket", err)
 	}
-	nodes, err := connect(ctx, env, c.ClusterFlags)
-	if err == nil {
-		err = nodes.checkLinks(ctx, out.Bucket, used)
-	}
-	if err != nil {
-		return err
-	}
+	return withCluster(ctx, env, c.ClusterFlags, func(nodes *cluster) error {
+		if err := nodes.checkLinks(ctx, out.Bucket, used); err != nil {
+			return err
+		}
+		return c.importSource(ctx, env, nodes, from, keys, out)
+	})
+}
+
+// importSource prepares the bucket that out names, imports the lines, and prints the result.
+func (c Import) importSource(ctx context.Context, env *base.Env, nodes *cluster, from *source, keys int, out importResult) (err error) {
 	if from.rows != nil {
 		from.ttl, err = nodes.fetchDefaultTTL(ctx, out.Bucket)
 	} else {
@@ -163,7 +173,7 @@ func (c *cluster) checkLinks(ctx context.Context, name string, used bucket.Featu
 		return nil
 	}
 	var list schema.BucketList
-	if err := c.call(ctx, http.MethodGet, "/buckets", nil, &list); err != nil {
+	if err := c.get(ctx, "/buckets", nil, &list); err != nil {
 		return err
 	}
 	return bucket.LinkMode(list.Linked[name]).CheckFeatures(name, used)
@@ -173,7 +183,7 @@ func (c *cluster) checkLinks(ctx context.Context, name string, used bucket.Featu
 // export states its own expiry times. Rows state none, so they get it like any other write.
 func (c *cluster) fetchDefaultTTL(ctx context.Context, name string) (time.Duration, error) {
 	var properties schema.Bucket
-	if err := c.call(ctx, http.MethodGet, "/buckets/"+name, nil, &properties); err != nil && codeOf(err) != kv.CodeNotFound {
+	if err := c.get(ctx, "/buckets/"+name, nil, &properties); err != nil && !client.IsNotFound(err) {
 		return 0, err
 	}
 	return time.ParseDuration(cmp.Or(string(properties.TTL), "0"))
@@ -189,10 +199,11 @@ func (c *cluster) createBucket(ctx context.Context, name string, properties map[
 	}
 	body, err := json.Marshal(properties)
 	if err == nil {
-		err = c.call(ctx, http.MethodPut, "/buckets/"+name, body, &struct{}{})
+		err = c.send(ctx, client.Call{Method: http.MethodPut, Path: "/buckets/" + name, Body: func() []byte { return body }}, &struct{}{})
 	}
 	if err != nil {
-		return false, fmt.Errorf("cannot create bucket %s with the exported properties: %w; create it first with starling bucket set", name, err)
+		return false, fmt.Errorf("cannot create bucket %s with the exported properties: %w; create it first with %s",
+			name, base.StripErrorCode(err), shell.Command("starling bucket set %s", name))
 	}
 	return true, nil
 }
@@ -244,26 +255,36 @@ func (b *batcher) readLine() error {
 //
 // A node slows down by itself, but a request may then take longer than its time limit. The same request would fail again,
 // so the retry has a quarter of the lines. Later requests grow again.
+//
+// If a response is lost, the retry waits until the node's time limit has passed. Until then the node may still be writing, which
+// would duplicate the siblings that the retry writes, or remove the later parts of a key.
 func (c *cluster) sendBatches(ctx context.Context, b *batcher, name string, report func(schema.ImportResult)) error {
-	path := "/import/" + name
+	call := client.Call{Method: http.MethodPost, Path: "/import/" + name}
 	if b.allowsParts {
-		path += "?" + schema.ParamNonAtomic + "=true"
+		call.Query = url.Values{schema.ParamNonAtomic: {"true"}}
 	}
 	for maxLines := batchLines; ; maxLines = min(maxLines+maxLines/4+1, batchLines) {
 		body, numbers, err := b.fillBatch(maxLines)
 		if err != nil || body == nil {
 			return err
 		}
-		var done schema.ImportResult
+		var began time.Time
 		var last error
-		if err := c.retry(ctx, func(url string) error {
-			if message.IsOverload(last) {
+		call.Body = func() []byte {
+			if began = time.Now(); message.IsOverload(last) {
 				maxLines = max(len(numbers)/4, 1)
 				body, numbers, _ = b.fillBatch(maxLines) // this reads no further line, so it cannot fail
 			}
-			last = c.send(ctx, http.MethodPost, url+path, body, &done)
-			return last
-		}); err != nil {
+			return body
+		}
+		call.OnFailure = func(err error, isLost bool) {
+			if last = err; isLost && ctx.Err() == nil {
+				base.Printf(c.stderr, "%v\nwaiting up to %v, because the node may still be writing\n", err, lostResponseWait)
+				_ = deadline.Sleep(ctx, time.Until(began.Add(lostResponseWait))) // the client notices an interruption
+			}
+		}
+		var done schema.ImportResult
+		if err := c.send(ctx, call, &done); err != nil {
 			return renumberError(base.StripErrorCode(err), numbers)
 		}
 		report(done)
