@@ -116,6 +116,7 @@ const (
 	isFirstAttempt               // [Put.FirstAttempt], which a home does not need
 	hasDeadline                  // [Put.Expires] follows the attempts
 	renewsKey                    // [Put.RenewsKey]
+	isCopy                       // [Put.IsCopy]
 	firstUnknownWriteFlag
 )
 
@@ -129,6 +130,9 @@ func appendWriteFlags(dst []byte, p *Put, toHome bool) []byte {
 	}
 	if p.RenewsKey {
 		flags |= renewsKey
+	}
+	if p.IsCopy {
+		flags |= isCopy
 	}
 	at := len(dst)
 	if dst = append(dst, flags); len(p.Token.Attempts) > 0 {
@@ -147,6 +151,7 @@ func readWriteFlags(rd *wire.Reader, p *Put) (attempts []vclock.Attempt) {
 	flags := rd.Byte()
 	rd.RejectIf(flags >= firstUnknownWriteFlag)
 	p.Overwrite, p.FirstAttempt, p.RenewsKey = flags&replacesAll != 0, flags&isFirstAttempt != 0, flags&renewsKey != 0
+	p.IsCopy = flags&isCopy != 0
 	if flags&replacesAttempts != 0 {
 		attempts = vclock.ReadAttempts(rd)
 	}

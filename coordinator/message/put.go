@@ -20,6 +20,9 @@ type Put struct {
 	// NoDefaultTTL exempts the write from the bucket's default TTL. The node that receives the client's request
 	// applies that default, so this field is not sent over the network.
 	NoDefaultTTL bool
+	// IsCopy marks a sibling that a cluster has accepted before, which the limits on a key's siblings therefore do not refuse.
+	// Each replica checks those limits against its own record, so concurrent writes can leave a key above them.
+	IsCopy bool
 	// Drains lets the write go on without space although it sets values, as a pop does when it rewrites a part of a list.
 	// Only the coordinating replica sets it, and it is not encoded.
 	Drains      bool

@@ -21,6 +21,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
@@ -128,22 +129,19 @@ func (c Contents) CheckFits(name string, b *bucket.Entry, now int64) error {
 func isListOrStream(op kv.Op) bool { return kv.IsChunked(op.Item.Kind) }
 
 func newNoHomesError(bucket string) error {
-	return message.BadRequest("lists and streams need a bucket with homes: run starling bucket set %s --home", bucket)
+	return message.BadRequest("lists and streams need a bucket with homes: run %s", shell.Command("starling bucket set %s --home", bucket))
 }
 
+// maxSiblings bounds the work for one key of an import. It is what the most replicas that a key can have would accept between them.
+const maxSiblings = coordinator.SiblingsMax * kv.MaxN
+
 func checkSiblings(values []kv.Op, name string, b *bucket.Entry, now int64) error {
-	size := 0
-	for i := range values {
-		size += len(values[i].Value)
-	}
 	exceedsMaxTTL := func(v kv.Op) bool { return v.Ends > now+coordinator.MaxTTL.Milliseconds() }
-	switch most := cmp.Or(b.MaxSiblings, coordinator.SiblingsMax); {
+	switch {
 	case b.Policy() == bucket.LWW:
 		return fmt.Errorf("the key has siblings, but bucket %s has policy=lww: choose another bucket, or keep one value", name)
-	case len(values) > most:
-		return fmt.Errorf("the key has more than the %d siblings that bucket %s allows: raise max_siblings, or remove some", most, name)
-	case size > coordinator.ObjectBytes:
-		return fmt.Errorf("the key's siblings exceed %d MiB in total: remove some", coordinator.ObjectBytes>>20)
+	case len(values) > maxSiblings:
+		return fmt.Errorf("the key has more than %d siblings: write a value that replaces them, or remove some from the file", maxSiblings)
 	case !haveSameExpiry(values) && slices.ContainsFunc(values[1:], exceedsMaxTTL):
 		return errors.New(`a sibling expires in more than 10 years: shorten its "expires", or give all siblings the same one`)
 	}

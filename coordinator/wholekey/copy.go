@@ -107,15 +107,29 @@ func (w Writer) readSource(ctx context.Context, o coordinator.Options, from *Sou
 	if err == nil && !c.Exists() { // the key may also have got a collection since the listing
 		c, err = w.chooseProcedures(key).ReadKey(ctx, o, key)
 	}
-	if err != nil || b.Policy() == bucket.LWW {
+	isLWW := b.Policy() == bucket.LWW
+	if err != nil || (isLWW && (b.HasHomes || !isUntypedNumber(c.Values))) {
 		return c, err
 	}
 	o.R = coordinator.Quorum
 	got, err := w.Store.Get(ctx, coordinator.Get{Options: o, Key: key})
-	if len(got.Values) > 1 || len(c.Items) == 0 { // otherwise keep the value that was read together with the items
+	switch {
+	case isLWW:
+		if len(got.Values) == 1 { // only this read shows the content type of a counter
+			c.Values[0].ContentType = got.Values[0].Value.ContentType
+		}
+	case len(got.Values) > 1 || len(c.Items) == 0: // otherwise keep the value that was read together with the items
 		c.Values = ConvertValues(got.Values)
 	}
 	return c, err
+}
+
+func isUntypedNumber(values []kv.Op) bool {
+	if len(values) != 1 || values[0].ContentType != "" {
+		return false
+	}
+	_, notNumber := kv.ParseNumber(string(values[0].Value))
+	return notNumber == nil
 }
 
 // takeListedValues returns the values that the listing has brought, or nothing if they cannot take the place of a read.

@@ -249,21 +249,23 @@ func (w Writer) addOtherSiblings(ctx context.Context, diff *comparison) error {
 	if err := w.AddSiblings(ctx, Target{Options: o, Key: key, NoDefaultTTL: true}, values[1:]); err != nil {
 		return err
 	}
-	// This is exact, unlike the TTL of a put.
+	// Unlike the TTL of a put, this has no limit.
 	if expiry := values[0].Ends; haveSameExpiry(values) && expiry == diff.findWantedExpiry() && diff.needsExpiry(0) {
 		return w.writeOps(ctx, o, key, []kv.Op{expireAt(expiry)})
 	}
 	return nil
 }
 
-// AddSiblings adds values to those that a key has. A put takes only a duration, so their expiries can shift slightly.
+// AddSiblings adds values to those that a key has.
 func (w Writer) AddSiblings(ctx context.Context, t Target, values []kv.Op) error {
 	for _, v := range values {
 		p := coordinator.Put{
 			Options: t.Options, Key: t.Key, Value: v.Value, ContentType: v.ContentType, Meta: v.Meta, NoDefaultTTL: t.NoDefaultTTL,
+			IsCopy: true,
 		}
 		if v.Ends != 0 {
-			p.TTL = max(coordinator.MinTTL, time.Duration(min(v.Ends-w.Now(), coordinator.MaxTTL.Milliseconds()))*time.Millisecond)
+			p.Expires = min(v.Ends, w.Now()+coordinator.MaxTTL.Milliseconds())
+			p.TTL = max(coordinator.MinTTL, time.Duration(p.Expires-w.Now())*time.Millisecond)
 		}
 		if _, err := w.Store.Put(ctx, p); err != nil {
 			return err

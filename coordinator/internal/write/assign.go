@@ -75,6 +75,9 @@ func (a *assigner) addVersion(base kv.Record, now time.Time) (next kv.Record, do
 	if a.isMajorityOverwrite() { // it leaves only concurrent values, which the next one replaces, so limits would only fail it on a busy key
 		return next, dot, nil
 	}
+	if a.IsCopy {
+		return next, dot, nil
+	}
 	return next, dot, checkKeyLimits(a.Key, base, next, maxSiblings)
 }
 

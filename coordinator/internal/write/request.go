@@ -208,6 +208,7 @@ func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 		return p, b, err
 	}
 	p, err = p.ApplyBucket(&b)
+	p.IsCopy = p.IsCopy && wr.pool.OldestRelease() >= release.V09
 	p.R = quorum.Quorum // Writes do not use r, but it is forwarded with them. Set a value that older releases can decode too.
 	return p, b, err
 }

@@ -268,6 +268,10 @@ func (e *keyExport) addLine(ctx context.Context) (size int, err error) {
 	}
 	line.Key, line.Part = jsontext.Text(e.key.Name), int(e.at.Part)
 	text, err := exportfile.Encode(line)
+	if len(text) >= exportfile.MaxLineBytes { // no node could import it
+		return 0, httpd.TooLarge(fmt.Sprintf("%v needs a line of over %d MiB: write a value that replaces its siblings, or delete it",
+			e.key, exportfile.MaxLineBytes>>20))
+	}
 	e.at.Part++
 	e.lines = append(e.lines, text)
 	return len(text), err

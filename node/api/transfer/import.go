@@ -16,6 +16,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/base/jsontext"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/exportfile"
 	"github.com/starling-kv/starling/kv"
@@ -204,7 +205,7 @@ func (im *importer) checkFits(l *exportfile.Line) error {
 		return fmt.Errorf("a value has %d bytes, but the limit is %d (key %.100q): raise the bucket's max_value, or --max-value on the nodes",
 			largestValue, limit, string(l.Key))
 	case l.IsQueue() && !im.bucket.HasHomes:
-		return fmt.Errorf("lists and streams need a linearizable bucket: run starling bucket set %s --home", im.name)
+		return fmt.Errorf("lists and streams need a linearizable bucket: run %s", shell.Command("starling bucket set %s --home", im.name))
 	case len(l.Values) > 1:
 		return im.checkSiblings(l.Values)
 	}

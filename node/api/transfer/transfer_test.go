@@ -3,6 +3,7 @@ package transfer
 import (
 	"context"
 	"errors"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -42,9 +43,8 @@ func TestImportRefusesBeforeWriting(t *testing.T) {
 	if _, err := im.parseLines([]byte(`{"key":"k","type":"set","members":["`+longName+`"]}`), 1); err != nil {
 		t.Errorf("a set with a long member: %v", err)
 	}
-	half := exportfile.Value{Data: new(exportfile.Data(make([]byte, coordinator.ObjectBytes/2+1)))}
-	if err := im.checkSiblings([]exportfile.Value{half, half}); err == nil || !strings.Contains(err.Error(), "in total") {
-		t.Errorf("siblings that are too large together: %v", err)
+	if err := im.checkSiblings(slices.Repeat([]exportfile.Value{{Data: new(exportfile.Data)}}, 1601)); err == nil {
+		t.Error("a key with more siblings than any cluster accepts has passed")
 	}
 }
 
