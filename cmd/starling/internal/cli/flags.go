@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"io"
 	"slices"
 	"strings"
@@ -35,7 +36,7 @@ func checkFlags(k *kong.Context, stderr io.Writer) error {
 		default: // scripts override their defaults this way
 			base.Printf(stderr, "starling: --%s is given more than once: the last value applies\n", f.Name)
 		}
-		if err := checkCombination(k, f, func(name string) bool { return given[name] > 0 }); err != nil {
+		if err := cmp.Or(checkPositive(f), checkCombination(k, f, func(name string) bool { return given[name] > 0 })); err != nil {
 			return err
 		}
 	}
@@ -50,6 +51,20 @@ func selectsSubjects(command, flag string) bool {
 		return !slices.Contains([]string{"import", "verify", "bench"}, name) // these have one target
 	}
 	return slices.Contains([]string{"prefix", "key", "match", "database", "node", "partition"}, flag)
+}
+
+// positiveFlags names the numbers and durations whose zero value a command takes for a missing flag.
+var positiveFlags = []string{"n", "timeout", "attempts", "limit", "ttl", "rate", "byte-rate", "max-value", "header-line", "own"}
+
+// checkPositive refuses a number that would silently select the default, such as no limit for --limit 0. A flag that is
+// a pointer or has a default can tell 0 from a missing flag, so its command decides.
+func checkPositive(f *kong.Flag) error {
+	v := f.Target
+	isTooSmall := (v.CanInt() && v.Int() <= 0) || (v.CanUint() && v.IsZero()) || (v.CanFloat() && v.Float() <= 0)
+	if isTooSmall && !f.HasDefault && slices.Contains(positiveFlags, f.Name) {
+		return base.Usagef("--%s cannot be negative or 0: give a larger value, or omit the flag", f.Name)
+	}
+	return nil
 }
 
 // checkCombination checks the tags "needs" and "excludes" of a flag that was given.

@@ -147,3 +147,15 @@ func TestKeyCommandsUseEveryFlag(t *testing.T) {
 		}
 	}
 }
+
+func TestZeroSelectsNoDefault(t *testing.T) {
+	newFakeCluster(t, 1)
+	for _, command := range []string{
+		"list b --limit=0", "get b/k --n=0", "get b/k --timeout=0", "get b/k --attempts=0", "get b/k --attempts=-1", "put b/k v --ttl=0",
+		"token create --role=read --rate=0",
+	} {
+		if r := starling(t, "", strings.Fields(command)...); r.code != base.ExitUsage || !strings.Contains(r.err, "cannot be negative or 0") {
+			t.Errorf("%s: %+v", command, r)
+		}
+	}
+}

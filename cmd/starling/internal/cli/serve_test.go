@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"reflect"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -251,6 +252,7 @@ func TestServeRefuses(t *testing.T) {
 		{"a negative collection interval", []string{"--reap-every=-1m"}, "--reap-every cannot be negative"},
 		{"a negative scrub interval", []string{"--scrub-every=-1h"}, "use at least 1s"},
 		{"a negative Redis connection limit", []string{"--redis-connections=-1"}, "cannot be negative"},
+		{"a zero in a file", []string{file("reap-after = 0\n")}, "--reap-after cannot be negative or 0"},
 		{"a size", []string{"--max-value=big"}, "invalid size"},
 		{"a size without a unit", []string{file("redis-memory = 64\n")}, "write 64MiB, or 64B"},
 		{"a fraction without a unit", []string{"--memory-limit=0.5"}, "has no unit"},
@@ -269,6 +271,23 @@ func TestServeRefuses(t *testing.T) {
 				t.Errorf("%+v, want %q", r, tt.want)
 			}
 		})
+	}
+	// Every number either refuses 0, or is listed here because 0 has a meaning.
+	meaningful := []string{"shutdown-delay", "memory-limit", "record-cache", "min-free"}
+	for _, command := range quietParser(t, new(commandLine)).Model.Children {
+		for _, f := range command.Flags {
+			v := f.Target
+			if v.Kind() == reflect.Pointer {
+				v = reflect.Zero(v.Type().Elem())
+			}
+			if command.Name != "serve" || f.Hidden || (!v.CanInt() && !v.CanUint()) {
+				continue
+			}
+			_, r := parseServe(t, "--name=n", "--dir=/d", "--"+f.Name+"=0")
+			if strings.Contains(r.err, "--"+f.Name) == slices.Contains(meaningful, f.Name) {
+				t.Errorf("--%s=0: %+v", f.Name, r)
+			}
+		}
 	}
 	t.Setenv("STARLING_WEIGHT", "much")
 	if got, r := parseServe(t, "--name=n", "--dir=/d"); got != nil || r.code != base.ExitUsage || !strings.Contains(r.err, "STARLING_WEIGHT") {

@@ -38,9 +38,6 @@ func (f rowImportFlags) buildOptions(path string) (*rowfile.Options, error) {
 	if len(f.KeyField) == 0 || slices.Contains(f.KeyField, "") {
 		return nil, base.Usagef("--key-field is missing or empty: name the column or field that holds each row's key")
 	}
-	if f.HeaderLine < 0 {
-		return nil, base.Usagef("--header-line %d: use 1 or more", f.HeaderLine)
-	}
 	o := &rowfile.Options{
 		FileName: path, KeyFields: f.KeyField, KeyPrefix: string(f.KeyPrefix), ValueField: f.ValueField, HeaderLine: f.HeaderLine,
 		AllowDuplicates: f.AllowDuplicates, Quoting: rowfile.Quoting(f.Quoting), Columns: f.Columns, HasRowNames: f.RowNames,

@@ -27,9 +27,6 @@ type pagePrinter[T any] struct {
 // printRange prints the rows of span. If its limit ends the output, the cursor of the remaining rows goes to standard error, or to the
 // JSON field "next". After an error, the JSON output is incomplete, so that no parser takes it for all rows.
 func (p pagePrinter[T]) printRange(env *base.Env, span client.Span) error {
-	if span.Limit < 0 {
-		return base.Usagef("--limit=%d is negative: give a number, or omit it to list all", span.Limit)
-	}
 	out, isLimited := bufio.NewWriter(env.Stdout), span.Limit > 0 // Flush reports the errors of all writes
 	for rows, isFirst := 0, true; isFirst || (span.After != "" && (!isLimited || span.Limit > 0)); isFirst = false {
 		page, err := p.loadPage(span)

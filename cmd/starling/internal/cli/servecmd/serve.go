@@ -99,7 +99,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return base.Usagef("--log-level: %w", err)
 	}
-	log, auditLog, queue := newLoggers(env.Stderr, level, c.LogFormat)
+	log, auditLog, queue := newLoggers(base.NewTextWriter(env.Stderr, env.IsTerminal), level, c.LogFormat)
 	defer redirectStderr(env, queue)()
 	log.Info("starling", zap.String("version", node.Version()), zap.String("go", runtime.Version()))
 	for _, s := range c.unknownVariables {
@@ -279,21 +279,27 @@ func (c *ServeCmd) openStandby(getenv func(string) string) (v *repository.Reposi
 }
 
 // checkRanges rejects numbers and durations that can never work, even for a feature that is turned off.
-// A zero is accepted wherever it selects the default.
+// It also rejects a zero that the node would silently replace with its default.
 func (c *ServeCmd) checkRanges() error {
 	for _, f := range []struct {
 		name, example string
-		value         time.Duration
+		value         int64
 	}{
-		{"timeout", "5s", c.Timeout},
-		{"exchange-every", "30s", c.ExchangeEvery},
-		{"reap-after", "48h", c.resolveReapAfter()},
-		{"reap-every", "1m", c.ReapEvery},
-		{"shutdown-delay", "5s", c.ShutdownDelay},
-		{"slowlog-threshold", "100ms", c.SlowlogThreshold},
+		{"timeout", "5s", int64(c.Timeout)},
+		{"exchange-every", "30s", int64(c.ExchangeEvery)},
+		{"reap-after", "48h", int64(c.resolveReapAfter())},
+		{"reap-every", "1m", int64(c.ReapEvery)},
+		{"slowlog-threshold", "100ms", int64(c.SlowlogThreshold)},
+		{"expect", "3", int64(c.Expect)},
+		{"partitions", "1024", int64(c.Partitions)},
+		{"default-n", "3", int64(c.DefaultN)},
+		{"max-value", "4MiB", int64(c.MaxValue)},
+		{"max-connections", "8192", int64(c.MaxConnections)},
+		{"redis-connections", "10000", int64(c.RedisConnections)},
+		{"redis-memory", "64MiB", int64(c.RedisMemory)},
 	} {
-		if f.value < 0 {
-			return base.Usagef("--%s cannot be negative: give a duration such as %s", f.name, f.example)
+		if f.value <= 0 {
+			return base.Usagef("--%s cannot be negative or 0: give a value such as %s, or remove the setting", f.name, f.example)
 		}
 	}
 	switch {
@@ -304,8 +310,8 @@ func (c *ServeCmd) checkRanges() error {
 		return base.Usagef("--scrub-every %v is too short: use at least 1s", c.ScrubEvery)
 	case c.TraceExportRate < 1:
 		return base.Usagef("--trace-export-rate must be at least 1: to export nothing, set OTEL_TRACES_EXPORTER=none")
-	case c.RedisConnections < 0:
-		return base.Usagef("--redis-connections cannot be negative: give a limit such as 10000")
+	case c.ShutdownDelay < 0:
+		return base.Usagef("--shutdown-delay cannot be negative: give a duration such as 5s")
 	}
 	return nil
 }
