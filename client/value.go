@@ -130,7 +130,17 @@ func (c *Client) Head(ctx context.Context, key kv.Key, r Read) (Summary, error) 
 	if err != nil {
 		return Summary{}, err
 	}
-	return res.parseSummary(), nil
+	s := res.parseSummary()
+	if res.status != http.StatusMultipleChoices || s.Siblings > 1 {
+		return s, nil
+	}
+	o, err := c.Get(ctx, key, r) // the metadata is too large for headers, so only a body has it
+	if s = (Summary{Siblings: len(o.Siblings), Context: o.Context, ETag: o.ETag}); s.Siblings == 1 {
+		v := o.Siblings[0]
+		s.Length, s.ContentType, s.Meta = int64(len(v.Data)), v.ContentType, v.Meta
+		s.Checksum, s.Modified, s.Expires = v.Checksum, v.Modified, v.Expires
+	}
+	return s, err
 }
 
 func newReadRequest(op, method string, key kv.Key, r Read) request {

@@ -6,6 +6,7 @@ import (
 	"bufio"
 	"crypto/tls"
 	"crypto/x509"
+	"fmt"
 	"io"
 	"net/http"
 	"path/filepath"
@@ -14,7 +15,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
+	"github.com/starling-kv/starling/kv"
 )
 
 // TestNginxLeavesPausedNode follows the manual's steps, and uses a client that knows only one proxy and never retries.
@@ -55,6 +58,52 @@ func TestNginxLeavesPausedNode(t *testing.T) {
 	local.Kill()
 	proxy.expect(t, "DELETE /v1/kv/b/large?overwrite=true", "", http.StatusNoContent)
 	proxy.expect(t, "GET /v1/ok-to-stop", "", http.StatusBadGateway)
+}
+
+func TestNginxLeavesCutOffNode(t *testing.T) {
+	cluster, faults := clustertest.New(t, 3, 3), filepath.Join(t.TempDir(), "faults.json")
+	nodes := cluster.StartFounders("--partitions=16", "--durability=async", "--allowed-hosts=db.example.com", "--access=open",
+		"--timeout=1m", "--dev-faults="+faults)
+	local := nodes[0]
+	proxy := startFailoverProxy(t, cluster, nodes)
+	proxy.expect(t, "PUT /v1/kv/b/visits?w=all", "1", http.StatusNoContent)
+
+	writeFile(t, faults, fmt.Sprintf(`{"by_address": {%q: {"side": 1}, %q: {"side": 1}}}`, local.Peer, local.Gossip))
+	clustertest.Await(t, "the node notices the network partition", func() bool {
+		status, _ := clustertest.Send(http.MethodGet, local.Listen, "/v1/readyz", "")
+		return status == http.StatusServiceUnavailable
+	})
+	for range 4 {
+		proxy.expect(t, "GET /v1/kv/b/visits", "", http.StatusOK)
+	}
+
+	writeFile(t, faults, "{}")
+	clustertest.Await(t, "nginx returns to its own node", func() bool {
+		var state struct{ Node string }
+		return decodeJSON(proxy.expect(t, "GET /v1/cluster", "", http.StatusOK), &state) == nil && state.Node == local.Name
+	})
+}
+
+// With its default buffers, nginx takes large response headers for a failure of the node.
+func TestNginxPassesLargeMetadata(t *testing.T) {
+	node := clustertest.New(t, 1, 1).StartFounders("--partitions=16", "--durability=async")[0]
+	address := startNginx(t, `server {
+		listen 443;
+		location / { proxy_http_version 1.1; proxy_pass http://192.0.2.1:8701; }
+	}`, node.Listen)
+	c, err := client.New([]string{address}, client.Config{Discovery: client.DiscoveryOff})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	key, note := kv.Key{Bucket: "b", Name: "k"}, strings.Repeat("x", 5000)
+	value := client.Value{Data: []byte("v"), Meta: map[string]string{"note": note}}
+	if _, err := c.Put(t.Context(), key, value, client.Write{Blind: true}); err != nil {
+		t.Fatal(err)
+	}
+	if got, err := c.Head(t.Context(), key, client.Read{}); err != nil || got.Meta["note"] != note || got.Length != 1 || got.Checksum == "" {
+		t.Errorf("got %.300s, %v", fmt.Sprint(got), err)
+	}
 }
 
 // pauseNode returns when the signal has taken effect. A request that reached the node before then would wait for it.

@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"syscall"
 	"testing"
@@ -21,7 +22,7 @@ const carelessNginx = `server {
 	listen 443;
 	gzip on;
 	gzip_types application/json;
-	location /db/ { proxy_pass http://127.0.0.1:8701/; }
+	location /db/ { proxy_pass http://192.0.2.1:8701/; }
 	location /page/ { default_type text/html; return 200 "<h1>Sign in</h1>"; }
 	location /json/ { default_type application/json; return 200 '{"status":"ok"}'; }
 	location /missing/ { default_type application/json; return 404 '{"code":404,"message":"no route"}'; }
@@ -56,7 +57,11 @@ func startNginx(t *testing.T, config, node string) string {
 	for _, kind := range []string{"client_body", "proxy", "fastcgi", "uwsgi", "scgi"} {
 		fmt.Fprintf(&text, "%s_temp_path %s;\n", kind, kind)
 	}
-	text.WriteString(strings.NewReplacer("listen 443", "listen "+address, "127.0.0.1:8701", node).Replace(config) + "}")
+	inGuide := regexp.MustCompile(`listen = "(.+)"`).FindStringSubmatch(readFile(t, "../../docs/deploy.md"))[1]
+	if !strings.Contains(config, inGuide) {
+		t.Fatalf("the configuration does not lead to %s, where the node of the deployment guide listens", inGuide)
+	}
+	text.WriteString(strings.NewReplacer("listen 443", "listen "+address, inGuide, node).Replace(config) + "}")
 	writeFile(t, filepath.Join(folder, "nginx.conf"), text.String())
 	startServer(t, socket, "NGINX=3;", "nginx", "-p", folder, "-e", "stderr", "-c", "nginx.conf")
 	return address

@@ -25,7 +25,7 @@ import (
 const callers = 32
 
 // plainNginx forwards everything that it accepts.
-const plainNginx = `server { listen 443; location / { proxy_pass http://127.0.0.1:8701; } }`
+const plainNginx = `server { listen 443; location / { proxy_pass http://192.0.2.1:8701; } }`
 
 func TestSharedConnections(t *testing.T) {
 	if installed == "" {

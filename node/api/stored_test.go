@@ -85,16 +85,9 @@ func TestControlCharactersStayOutOfHeaders(t *testing.T) {
 func TestLargeMetadataMovesToTheBodyForProxies(t *testing.T) {
 	for size, want := range map[int]int{3400: 200, 3900: 300} {
 		caption := strings.Repeat("x", size)
-		n := serveValue(t, "v", "", kv.Meta{Name: "caption", Value: caption})
-		w := dial(t, n.data)
-		w.send("GET /v1/kv/b/k HTTP/1.0\r\n\r\n")
-		a := w.readResponse("GET")
-		_ = w.Close()
+		a := serveValue(t, "v", "", kv.Meta{Name: "caption", Value: caption}).do("GET", "/kv/b/k", "")
 		if inHeader := a.Header.Get("X-Starling-Meta-Caption") == caption; a.status != want || inHeader == strings.Contains(a.body, caption) {
 			t.Errorf("%d bytes: got status %d, want %d with the metadata in one place", size, a.status, want)
-		}
-		if a := n.do("GET", "/kv/b/k", ""); a.status != 200 {
-			t.Errorf("%d bytes over HTTP/1.1: got status %d", size, a.status)
 		}
 	}
 }

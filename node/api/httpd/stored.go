@@ -46,8 +46,7 @@ func CleanHeaderValue(value string) string {
 	return string(cleaned)
 }
 
-// DiscardOversizedHead discards the response and returns true if the client is known to reject its headers. Other clients
-// keep the usual response, on which their programs may rely.
+// DiscardOversizedHead discards the response and returns true if the client or a proxy may reject its headers.
 func (x *Exchange) DiscardOversizedHead() bool {
 	if !x.overflowsProxy() && !x.overflowsPython() {
 		return false
@@ -67,15 +66,15 @@ func (x *Exchange) overflowsPython() bool {
 	return isBare || strings.HasPrefix(agent, "python-urllib") || strings.HasPrefix(agent, "python-requests")
 }
 
-// overflowsProxy reports whether the response's headers would overflow an unconfigured nginx, which
-// then avoids the node for all of its clients. The only sign of such a proxy is that it uses HTTP/1.0.
+// overflowsProxy reports whether the response's headers would overflow an unconfigured nginx, which then avoids the node for all
+// of its clients. It applies to every request, because such a proxy leaves no reliable mark.
 func (x *Exchange) overflowsProxy() bool {
 	const (
 		proxyBuffer = 4096
 		// Upper bounds for the headers that the server adds after the handler.
 		closingBytes, browserBytes, sessionBytes = 80, 160, 32
 	)
-	if !x.requestHead.http10 {
+	if len(x.headers) < proxyBuffer/4 { // most responses need no exact count
 		return false
 	}
 	var buf [256]byte
