@@ -17,6 +17,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
@@ -148,10 +149,11 @@ func (r *Request) checkBucket(c *coordinator.Coordinator, o coordinator.Options)
 		return err
 	}
 	if !b.HasHomes && r.Verb == Patch {
-		return message.BadRequest("a patch requires a linearizable bucket: run starling bucket set %s --home", r.Key.Bucket)
+		return message.BadRequest("a patch requires a linearizable bucket: run %s", shell.Command("starling bucket set %s --home", r.Key.Bucket))
 	}
 	if !b.HasHomes {
-		return message.BadRequest("an atomic batch requires a linearizable bucket: run starling bucket set %s --home", r.Key.Bucket)
+		return message.BadRequest("an atomic batch requires a linearizable bucket: run %s",
+			shell.Command("starling bucket set %s --home", r.Key.Bucket))
 	}
 	return put.CheckHome(&b, c.Defaults().N)
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/base/wire"
 	"github.com/starling-kv/starling/internal/index"
 )
@@ -99,7 +100,8 @@ func (t Table) CreateIndex(d index.Definition) (Table, error) {
 	existing.ID, d.ID = 0, 0
 	switch {
 	case d.Unique && (!e.HasHomes || !t.Has(d.Bucket)):
-		return t, fmt.Errorf("%w: a unique index requires a linearizable bucket; run starling bucket set %s --home", ErrRefused, d.Bucket)
+		return t, fmt.Errorf("%w: a unique index requires a linearizable bucket; run %s",
+			ErrRefused, shell.Command("starling bucket set %s --home", d.Bucket))
 	case !t.Has(d.Bucket):
 		return t, ErrUnknown
 	case existing == d:

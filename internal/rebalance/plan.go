@@ -8,6 +8,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -286,13 +287,14 @@ func (p *planner) checkName(name string, incoming bool) {
 	_, met := p.findNewcomer(name)
 	switch {
 	case p.Kind == KindJoin && member && met && !p.Prospect.IsGone(has.ID):
-		p.invalidf("a member is already named %s: run starling cluster replace %s to replace it with the new node", name, name)
+		p.invalidf("a member is already named %s: run %s to replace it with the new node",
+			name, shell.Command("starling cluster replace %s", name))
 	case !member && !met:
 		p.invalidf("there is no node %s: the known nodes are %s", name, strings.Join(p.allNames(), ", "))
 	case incoming && !met:
 		p.invalidf("%s is already a member", name)
 	case !incoming && !member:
-		p.invalidf("%s is not a member: add it with starling cluster join %s", name, name)
+		p.invalidf("%s is not a member: add it with %s", name, shell.Command("starling cluster join %s", name))
 	case p.Kind == KindReplace && len(p.Nodes) == 1 && !met:
 		p.invalidf("there is no new node named %s: start one with an empty directory and --rejoin-empty, "+
 			"or specify the replacement node", name)

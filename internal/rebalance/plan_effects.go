@@ -8,6 +8,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -125,7 +126,7 @@ func (p *planner) checkLoss() {
 	}
 	for _, name := range p.plan.Lost {
 		if n, _ := p.findMember(name); n.Status != nil {
-			p.warnf("%s is alive: use starling cluster leave %s instead, so that it hands off its data", name, name)
+			p.warnf("%s is alive: use %s instead, so that it hands off its data", name, shell.Command("starling cluster leave %s", name))
 		}
 	}
 	withoutReplica := 0

@@ -6,6 +6,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -126,7 +127,8 @@ func (p *planner) planLeave() {
 	for _, name := range p.Nodes {
 		if n, _ := p.findMember(name); n.Status == nil {
 			p.refusef("%s does not respond, so it cannot hand off its data: try again, unless starling status shows it as down. "+
-				"In that case, start it, with --rejoin-empty if its disk is lost; or, if it will not return: starling cluster remove %s", name, name)
+				"In that case, start it, with --rejoin-empty if its disk is lost; or, if it will not return: %s",
+				name, shell.Command("starling cluster remove %s", name))
 		}
 	}
 	p.proposeMembers(members)

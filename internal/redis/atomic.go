@@ -8,6 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/datatypes"
 	"github.com/starling-kv/starling/internal/redis/executor"
@@ -321,5 +322,6 @@ func (c *call) flushAtHome(bucket string) (isFull bool, err error) {
 
 func newFlushTooLargeError(bucket string) error {
 	return proto.Errorf("the database is too large to be emptied atomically (over 100,000 keys or 16 MiB of names, "+
-		"or more than memory-limit allows): delete its keys with SCAN and UNLINK, or run starling bucket delete %s --with-keys", bucket)
+		"or more than memory-limit allows): delete its keys with SCAN and UNLINK, or run %s",
+		shell.Command("starling bucket delete %s --with-keys", bucket))
 }

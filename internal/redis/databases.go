@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/datatypes"
@@ -122,7 +123,7 @@ func (s Settings) suggestHomeFlags(p bucket.Properties) string {
 
 // suggestCommand returns the command that gives an existing bucket the properties that Redis clients need.
 func (s Settings) suggestCommand(name string, p bucket.Properties) string {
-	return "starling bucket set " + name + " --policy lww " + s.suggestHomeFlags(p) + " (changing the policy discards siblings)"
+	return shell.Command("starling bucket set %s --policy lww "+s.suggestHomeFlags(p), name) + " (changing the policy discards siblings)"
 }
 
 // ListUnusableDatabases describes each database that refuses commands because of its bucket's name or properties, with the remedy.
@@ -149,8 +150,8 @@ func (s Settings) ListUnusableDatabases(t bucket.Table) map[string]string {
 // lacks.
 func (c *client) noHomesError(what string) error {
 	e, _ := c.server.Properties.Table().Get(c.bucket)
-	return proto.Errorf("%s keys with homes: an admin can enable them permanently for this database with starling bucket set %s %s",
-		what, c.bucket, c.server.suggestHomeFlags(e.Properties))
+	return proto.Errorf("%s keys with homes: an admin can enable them permanently for this database with %s",
+		what, shell.Command("starling bucket set %s "+c.server.suggestHomeFlags(e.Properties), c.bucket))
 }
 
 // lacksHomes reports whether the selected database exists and is not linearizable.
@@ -167,7 +168,7 @@ func (s Settings) BucketsWithoutHomes(t bucket.Table) map[string]string {
 		if e, exists := t.Get(name); exists && !e.Deleted && !e.HasHomes && !e.IsLinked() {
 			all[name] = ""
 			if s.defaults.CheckHome(e.Properties) != nil {
-				all[name] = fmt.Sprintf("homes need a majority for writes: run starling bucket set %s %s", name, s.suggestHomeFlags(e.Properties))
+				all[name] = "homes need a majority for writes: run " + shell.Command("starling bucket set %s "+s.suggestHomeFlags(e.Properties), name)
 			}
 		}
 	}

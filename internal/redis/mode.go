@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/redis/command"
 	"github.com/starling-kv/starling/internal/redis/proto"
@@ -67,8 +68,8 @@ func (s Settings) checkBucketMode(name string, e bucket.Entry) error {
 	switch {
 	case s.Mode == ClusterMode && !kv.HasSlots(name):
 		return fmt.Errorf("redis-mode=cluster needs a bucket that ends in ~slot, but the database is stored in %s: remove the setting, "+
-			"or move the keys with starling bucket copy %[1]s NAME~slot and name that bucket in redis-buckets; "+
-			"if the keys are not needed, run starling bucket delete %[1]s --with-keys", name)
+			"or move the keys with %s and name that bucket in redis-buckets; if the keys are not needed, run %s",
+			name, shell.Command("starling bucket copy %s", name, "NAME~slot"), shell.Command("starling bucket delete %s --with-keys", name))
 	case kv.Grouped(name) && !e.HasHomes:
 		return fmt.Errorf("redis-mode=%s needs a linearizable database: run %s", s.Mode, s.suggestCommand(name, e.Properties))
 	}
@@ -87,7 +88,7 @@ func (s Settings) CheckDatabases(t bucket.Table) (db int, err error) {
 	for db := len(s.Buckets); s.grouped && db < defaultDatabases; db++ {
 		if name := bucket.RedisBucket(db, t.Has); t.Has(name) {
 			return db, fmt.Errorf("redis-mode=cluster has only database 0, so clients cannot reach database %d: remove the setting; "+
-				"if the keys are not needed, run starling bucket delete %s --with-keys", db, name)
+				"if the keys are not needed, run %s", db, shell.Command("starling bucket delete %s --with-keys", name))
 		}
 	}
 	return 0, nil

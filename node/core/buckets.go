@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/internal/tablesync"
@@ -45,7 +46,7 @@ func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 	if !known && kv.HasSlots(name) {
 		return e, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-			Message: "this node does not know bucket " + name + ": create it with starling bucket set " + name + " --home",
+			Message: "this node does not know bucket " + name + ": create it with " + shell.Command("starling bucket set %s --home", name),
 		}
 	}
 	if e.AwaitsChange() {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/base/broadcast"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/index"
 	"github.com/starling-kv/starling/internal/release"
@@ -42,7 +43,8 @@ func (b bucketAdmin) CreateIndex(ctx context.Context, d index.Definition) (unrea
 		switch e, _ := t.Get(d.Bucket); {
 		case t.Has(d.Bucket):
 		case e.IsReserved(d.Bucket) || kv.HasSlots(d.Bucket): // the defaults do not suit these
-			return t, fmt.Errorf("%w: create it first, with starling bucket set %s --policy lww --home", bucket.ErrRefused, d.Bucket)
+			return t, fmt.Errorf("%w: create it first, with %s",
+				bucket.ErrRefused, shell.Command("starling bucket set %s --policy lww --home", d.Bucket))
 		default: // backups list only the buckets that have properties
 			if t, err = t.Put(d.Bucket, bucket.Change{KeepPolicy: true, DefaultN: b.opts.Defaults.N}, b.id, b.world.Now()); err != nil {
 				return t, err

@@ -10,6 +10,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -102,6 +103,6 @@ func (s spaceChecker) CheckQuota(name string, multiple uint64) error {
 	return &kv.Error{
 		Code: kv.CodeOverQuota, Outcome: kv.NotApplied, RetryAfter: time.Second,
 		Message: "bucket " + name + " has reached its quota, with " + humanize.IBytes(used) + " of " + humanize.IBytes(e.Quota) +
-			": delete data, or raise the quota with starling bucket set " + name + " --quota SIZE",
+			": delete data, or raise the quota with " + shell.Command("starling bucket set %s --quota SIZE", name),
 	}
 }

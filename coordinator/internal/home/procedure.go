@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -15,12 +14,15 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/diagnostics/trace"
 	"github.com/starling-kv/starling/kv"
 )
 
-const needsHomes = "the request needs a bucket with homes: run starling bucket set %s --home"
+func explainNoHomes(bucket string) string {
+	return "the request needs a bucket with homes: run " + shell.Command("starling bucket set %s --home", bucket)
+}
 
 // Run runs a procedure (a script or command) atomically at the home of its key, and returns its reply. The
 // home runs the procedures on a key one at a time. The error is a [kv.Error].
@@ -33,7 +35,7 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Procedure) (reply []byte
 		return nil, err
 	}
 	if !b.HasHomes {
-		return nil, message.BadRequest(needsHomes, p.Key.Bucket)
+		return nil, message.BadRequest("%s", explainNoHomes(p.Key.Bucket))
 	}
 	if p.Options, err = sq.pool.ResolveOptions(p.Key, p.Options); err != nil {
 		return nil, err
@@ -143,7 +145,7 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	switch {
 	case !b.HasHomes && req.Mode == message.RunUnderLease:
 		// This code makes the sender try the other replicas, of which a majority may still run release 0.8.
-		return nil, &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: fmt.Sprintf(needsHomes, p.Key.Bucket)}
+		return nil, &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: explainNoHomes(p.Key.Bucket)}
 	case !b.HasHomes:
 		return nil, ErrNotHomedYet
 	case isKeyCount(p.Body):

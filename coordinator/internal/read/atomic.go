@@ -7,6 +7,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
@@ -65,8 +66,8 @@ func (rd *Reader) newClockQuery() *message.ItemQuery {
 // getAtHome reads a key at its home, the replica that orders its writes.
 func (rd *Reader) getAtHome(ctx context.Context, g Get, b *bucket.Entry) (got GetResult, err error) {
 	if !b.HasHomes {
-		return got, message.BadRequest("exact=true requires a bucket with homes, and bucket %s has none: run starling bucket set %s --home",
-			g.Key.Bucket, g.Key.Bucket)
+		return got, message.BadRequest("exact=true requires a bucket with homes, and bucket %s has none: run %s",
+			g.Key.Bucket, shell.Command("starling bucket set %s --home", g.Key.Bucket))
 	}
 	err = rd.pool.RunWithPlan(ctx, g.Key, g.Options, func(pl quorum.Plan) error {
 		found, err := rd.readAtHome(ctx, pl, g.Key, rd.newClockQuery())

@@ -9,6 +9,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -272,7 +273,7 @@ func ListNonLinearizable(s State) (lines []string) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(against)) {
 		line := fmt.Sprintf("%s is not linearizable, so concurrent increments may return the same number: "+
-			"starling bucket set %s --home fixes that permanently", name, name)
+			"%s fixes that permanently", name, shell.Command("starling bucket set %s --home", name))
 		if why := against[name]; why != "" {
 			line = fmt.Sprintf("%s is not linearizable, so concurrent increments may return the same number: %s", name, why)
 		}

@@ -63,6 +63,11 @@ func TestExamine(t *testing.T) {
 			killNode(s, 2)
 			unreached(s, 0, schema.UnreachablePeer{Node: "n3", Reason: schema.UnreachableRefused})
 		},
+		"FAIL  n3 is down: start it, with --rejoin-empty if its disk is lost; " +
+			"or, if it will not return: starling cluster replace n3 n9": func(s *State) {
+			killNode(s, 2)
+			s.Nodes = append(s.Nodes, schema.Node{Name: "n9", Alive: true})
+		},
 		"FAIL  n3 is down and has blocked tombstone garbage collection for 3 days: " +
 			"start it, with --rejoin-empty if its disk is lost; or, if it will not return: starling cluster remove n3": func(s *State) {
 			killNode(s, 2)

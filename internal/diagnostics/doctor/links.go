@@ -8,6 +8,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -74,8 +75,8 @@ func (e *examination) checkLinks() {
 			e.addf(Warn, Link, "check the load of both clusters, and the bandwidth between them", "%s lags by %s", subject, lag)
 		}
 		if l.lag > maxReapDelay {
-			e.addf(Warn, Link, fmt.Sprintf("watch the disk space; if %s will not return: starling link remove %s %[1]s --force",
-				l.peer, l.bucket),
+			e.addf(Warn, Link, fmt.Sprintf("watch the disk space; if %s will not return: %s",
+				l.peer, shell.Command("starling link remove %s --force", l.bucket, l.peer)),
 				"%s keeps the tombstones and expired values of the last %s until %s has them", l.bucket, lag, l.peer)
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/release"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -169,7 +170,11 @@ func (e *examination) reportDown(n schema.Node) {
 	}
 	remedy := "start it"
 	if !e.lacksMajority {
-		remedy += ", with --rejoin-empty if its disk is lost; or, if it will not return: starling cluster remove " + n.Name
+		var spare string
+		if e.Change == nil { // only a removal can interrupt a change
+			spare = AssignSpares(e.Nodes)[n.Name]
+		}
+		remedy += ", with --rejoin-empty if its disk is lost; or, if it will not return: " + SuggestForLostMember(n.Name, spare)
 	}
 	if e.complaintsAbout(n.Name).listening { // a network partition and a host that is off are both silent
 		remedy = "if it is running, check the network; otherwise, " + remedy
@@ -187,9 +192,9 @@ func (e *examination) suggestReplicasOnly() {
 		}
 	}
 	if slices.Sort(buckets); len(buckets) > 0 {
-		e.addf(Warn, DeletesWait, "for later outages, if its clients never use sloppy or a larger n: starling bucket set "+buckets[0]+
-			" --replicas-only", "garbage collection in %s waits for a member that is not a replica of the keys",
-			strings.Join(slices.Compact(buckets), ", "))
+		e.addf(Warn, DeletesWait, "for later outages, if its clients never use sloppy or a larger n: "+
+			shell.Command("starling bucket set %s --replicas-only", buckets[0]),
+			"garbage collection in %s waits for a member that is not a replica of the keys", strings.Join(slices.Compact(buckets), ", "))
 	}
 }
 

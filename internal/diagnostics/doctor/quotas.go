@@ -1,6 +1,10 @@
 package doctor
 
-import "github.com/dustin/go-humanize"
+import (
+	"github.com/dustin/go-humanize"
+
+	"github.com/starling-kv/starling/internal/base/shell"
+)
 
 // quotaWarning is the share of its quota, in percent, from which a bucket is reported.
 const quotaWarning = 90
@@ -25,7 +29,7 @@ func (e *examination) checkQuotas() {
 				if q.Used >= q.Quota {
 					state = "has reached its quota, and refuses new data"
 				}
-				e.addf(Warn, Quota, "delete data, or run starling bucket set "+q.Bucket+" --quota SIZE",
+				e.addf(Warn, Quota, "delete data, or run "+shell.Command("starling bucket set %s --quota SIZE", q.Bucket),
 					"bucket %s %s: it holds about %s of %s", q.Bucket, state, humanize.IBytes(q.Used), humanize.IBytes(q.Quota))
 			}
 		}

@@ -8,6 +8,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -72,7 +73,7 @@ func (e *examination) reportRetiring(n schema.Node) {
 	case e.Change != nil:
 		e.addf(Warn, CatchingUp, keepRunning, "%s is being replaced by a new node of the same name", n.Name)
 	default:
-		e.addf(Warn, CatchingUp, "wait a few seconds; or, if the new node has --join=manual: starling cluster replace "+n.Name,
+		e.addf(Warn, CatchingUp, "wait a few seconds; or, if the new node has --join=manual: "+SuggestForLostMember(n.Name, n.Name),
 			"%s is down, and a new node of the same name is waiting to replace it", n.Name)
 	}
 }
@@ -113,7 +114,8 @@ func (e *examination) checkStartConfirmed(n schema.Node, report schema.RepairSta
 	}
 	down := e.listNames(func(o schema.Node) bool { return o.Member && !o.Alive })
 	e.addf(Fail, StartUnconfirmed,
-		"start "+strings.Join(down, ", ")+"; or, if its disk was not restored from a snapshot or copy: starling cluster confirm-start "+n.Name,
+		"start "+strings.Join(down, ", ")+"; or, if its disk was not restored from a snapshot or copy: "+
+			shell.Command("starling cluster confirm-start %s", n.Name),
 		"%s was restarted and does not serve its data, because too few members are up to confirm that its disk was not rolled back", n.Name)
 }
 

@@ -4,9 +4,11 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/release"
 )
 
@@ -34,7 +36,8 @@ func ExamineRollback(s State, now time.Time) []Finding {
 	}
 	slices.Sort(indexes)
 	for _, name := range slices.Compact(indexes) {
-		e.addf(Fail, "", "run starling index drop "+name, "0.8 does not start while a bucket has an index (%s)", name)
+		e.addf(Fail, "", "run "+shell.Command("starling index drop %s", strings.Fields(name)...),
+			"0.8 does not start while a bucket has an index (%s)", name)
 	}
 	if s.Access == string(access.LocalOnly) && len(listExposed(s.Nodes, nil)) > 0 {
 		e.addf(Warn, "", "give all clients tokens, and run starling access close", "0.8 serves other machines without a token")

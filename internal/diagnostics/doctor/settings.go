@@ -6,6 +6,7 @@ import (
 	"strings"
 	"unicode"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -97,7 +98,7 @@ func (e *examination) checkZones() {
 	}
 	for _, n := range e.Nodes {
 		if storesData(n) && n.Zone == "" {
-			e.addf(Warn, ZoneMissing, "starling cluster set "+n.Name+" --zone=NAME",
+			e.addf(Warn, ZoneMissing, shell.Command("starling cluster set %s --zone=NAME", n.Name),
 				"%s has no zone although other members do, so one zone may hold most replicas of a key", n.Name)
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -16,17 +17,17 @@ func (e *examination) checkTokens() {
 			tokens[t.Name] = t
 		}
 	}
-	const remedy = "give its clients a new one from starling token create"
 	for _, name := range slices.Sorted(maps.Keys(tokens)) {
 		t, subject := tokens[name], "the access token "+name
+		remedy := "give its clients a new one from starling token create, then run " + shell.Command("starling token revoke %s", name)
 		if t.Label != "" {
 			subject += " (" + t.Label + ")"
 		}
 		if left := t.Until.Sub(e.now); left > 0 {
-			e.addf(Warn, TokenExpires, remedy+", then run starling token revoke "+name, "%s is in use and expires in %s",
+			e.addf(Warn, TokenExpires, remedy, "%s is in use and expires in %s",
 				subject, FormatDuration(left))
 		} else {
-			e.addf(Warn, TokenExpires, remedy+", then run starling token revoke "+name, "%s expired %s ago while in use",
+			e.addf(Warn, TokenExpires, remedy, "%s expired %s ago while in use",
 				subject, FormatDuration(-left))
 		}
 	}

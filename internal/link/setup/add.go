@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/base/deadline"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/kv"
@@ -71,7 +72,8 @@ func (m *Manager) Add(ctx context.Context, name string, r AddLinkRequest, report
 	case err == nil:
 		return AddLinkProgress{Done: true, Peer: l.Peer, Updated: a.isUpdate, Empty: a.peer.scanned.IsEmpty}, nil
 	case unowned == nil && !a.isUpdate && (l.State == bucket.LinkActive || a.runOn(ctx, stepAbort, a.peer, a.own) != nil):
-		err = newRefusal("%s; the link is unfinished: repeat the command, or run starling link remove %s --force", DescribeError(err), name)
+		err = newRefusal("%s; the link is unfinished: repeat the command, or run %s",
+			DescribeError(err), shell.Command("starling link remove %s --force", name))
 	}
 	return AddLinkProgress{}, err
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/link"
 	"github.com/starling-kv/starling/kv"
@@ -46,15 +47,15 @@ func chooseLink(name string, own, peer description, types bool) (linkSummary, er
 	case own.Cluster == peer.Cluster:
 		return ours, newRefusal("the peer is this cluster, or a copy of its disks: join from a cluster that was created separately")
 	case own.Policy != peer.Policy:
-		return ours, newRefusal("the bucket's policy is %v here and %v in the peer: create it here with starling bucket set %s --policy %[2]v",
-			own.Policy, peer.Policy, name)
+		return ours, newRefusal("the bucket's policy is %v here and %v in the peer: create it here with %s",
+			own.Policy, peer.Policy, shell.Command("starling bucket set %s --policy "+peer.Policy.String(), name))
 	case ours.IsRolledBack:
 		return ours, errRolledBack
 	case theirs.IsRolledBack:
 		return ours, errPeerRolledBack
 	case theirs.ID != 0 && theirs.ID != ours.ID:
 		return ours, newRefusal("the peer has an earlier link to this cluster: unless this cluster is a copy, "+
-			"run starling link remove %s %s --local there", name, theirs.PeerName)
+			"run %s there", shell.Command("starling link remove %s --local", name, theirs.PeerName))
 	case ours.ID == 0:
 		return linkSummary{State: bucket.LinkAdding, Types: types, IsJoiner: true}, nil
 	}

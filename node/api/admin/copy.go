@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/base/jsontext"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
@@ -128,7 +129,7 @@ func (s *Service) checkTarget(ctx context.Context, p copyParams, to string) erro
 		}
 	}
 	return &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf("target bucket %s does not exist and has no keys: "+
-		"create it with starling bucket set %s --policy siblings (for Redis clients: --policy lww --home)", to, to)}
+		"create it with %s (for Redis clients: --policy lww --home)", to, shell.Command("starling bucket set %s --policy siblings", to))}
 }
 
 // checkTargetLinks refuses a copy if its first page shows that the target's links do not allow the source's data. On later pages,

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
@@ -66,8 +67,8 @@ func (s *Service) compareAndSwap(c *call, p coordinator.Put) (coordinator.PutRes
 		return coordinator.PutResult{}, &kv.Error{
 			Code: kv.CodeContextRequired, Outcome: kv.NotApplied,
 			Message: fmt.Sprintf("bucket %s is not linearizable, so several concurrent writes with the same ETag in If-Match could succeed: "+
-				"run starling bucket set %[1]s --home, or also send the %s of the read, and accept that concurrent writes can all succeed",
-				c.key.Bucket, schema.HeaderContext),
+				"run %s, or also send the %s of the read, and accept that concurrent writes can all succeed",
+				c.key.Bucket, shell.Command("starling bucket set %s --home", c.key.Bucket), schema.HeaderContext),
 		}
 	}
 	done, err := s.KV.Put(c.ctx, p)

@@ -22,6 +22,7 @@ import (
 	"github.com/starling-kv/starling/internal/dev/docstest"
 	"github.com/starling-kv/starling/internal/dev/trials"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node"
 )
 
 // projectTexts returns the texts that operators read, by file: documentation, deployment files, the console,
@@ -249,5 +250,44 @@ func TestSuggestedCommandsQuoteKeys(t *testing.T) {
 				t.Errorf("%q: the suggestion %q names %v: %v", key, m[0], got, err)
 			}
 		}
+	}
+}
+
+func TestRemediesRunForLeadingDash(t *testing.T) {
+	t.Parallel()
+	c := startBackupNodes(t, 1, node.RepairOptions{})
+	c.run("put", "from/k", "v")
+	list := c.saveExport(`{"key":"l","type":"list","list":{"elements":["a"]}}`)
+	for _, failing := range [][]string{{"bucket", "copy", "--", "from", "-copy"}, {"import", list, "--bucket=-jobs"}} {
+		failing = slices.Insert(failing, 2, "--endpoint="+c.configs[0].Listen)
+		refusal := starling(t, "", failing...).err
+		remedy := regexp.MustCompile(`starling (bucket set [^(\n]*)`).FindStringSubmatch(refusal)
+		if remedy == nil {
+			t.Fatalf("%v: no remedy in %q", failing, refusal)
+		}
+		expectOutcome(t, starling(t, "", slices.Insert(strings.Fields(remedy[1]), 2, failing[2])...), 0, "")
+		expectOutcome(t, starling(t, "", failing...), 0, "")
+	}
+}
+
+// A name that is put into a suggested command without [shell.Command] may need quotes, or be taken for a flag.
+func TestSuggestedCommandsUseShellPackage(t *testing.T) {
+	trials.SkipUnlessSlow(t)
+	t.Parallel()
+	interpolated := regexp.MustCompile(`(shell\.Command\(")?starling (bucket|cluster|link|token|index) [a-z-]+ (%|" ?\+)`)
+	err := docstest.WalkProject("../../../..", func(path string) error {
+		if !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.Contains(path, "/chaos/") {
+			return nil
+		}
+		source, err := os.ReadFile(path)
+		for _, m := range interpolated.FindAllSubmatch(source, -1) {
+			if m[1] == nil {
+				t.Errorf("%s: %s: use shell.Command", path, m[0])
+			}
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -14,6 +15,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/diagnostics/doctor"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -248,7 +250,8 @@ type ClusterSummary struct {
 	Others []string       `json:"others"`
 	Change *schema.Change `json:"change"`
 
-	running map[string]bool // by name, whether a node is alive or late
+	running map[string]bool   // by name, whether a node is alive or late
+	spares  map[string]string // the result of [doctor.AssignSpares]
 }
 
 type memberRow struct {
@@ -303,9 +306,9 @@ func (s ClusterSummary) checkOnlyNeeded(names []string) error {
 		}
 	}
 	if len(members) > 0 {
-		return fmt.Errorf("%s %s of the cluster: before you stop %s permanently, run: starling cluster leave %s --wait",
+		return fmt.Errorf("%s %s of the cluster: before you stop %s permanently, run: %s",
 			english.WordSeries(members, "and"), english.PluralWord(len(members), "is a member", "are members"),
-			english.PluralWord(len(members), "it", "them"), strings.Join(members, " "))
+			english.PluralWord(len(members), "it", "them"), shell.Command("starling cluster leave %s --wait", members...))
 	}
 	if s.Change == nil {
 		return nil
@@ -333,6 +336,7 @@ func summarizeCluster(c schema.Cluster) ClusterSummary {
 		s.Layout = c.Change.From
 	}
 	slices.SortFunc(c.Nodes, func(a, b schema.Node) int { return base.CompareNames(a.Name, b.Name) })
+	s.spares = doctor.AssignSpares(c.Nodes)
 	for _, n := range c.Nodes {
 		if _, shared := s.running[n.Name]; !shared || n.Member { // a new node of the same name must not hide a dead member
 			s.running[n.Name] = n.MayBeRunning()
@@ -363,7 +367,8 @@ func (s ClusterSummary) describeMember(m memberRow) string {
 	case !s.seesMajority():
 		return "down: start it; or, if it is running, see starling doctor"
 	}
-	return "down: start it, with --rejoin-empty if its disk is lost; or, if it will not return: starling cluster remove " + m.Node
+	return "down: start it, with --rejoin-empty if its disk is lost; or, if it will not return: " +
+		doctor.SuggestForLostMember(m.Node, s.spares[m.Node])
 }
 
 const lateAdvice = "it seems to be running, so " + doctor.LateRemedy
@@ -392,16 +397,19 @@ func printSummary(p *base.Page, s ClusterSummary) {
 	}
 	var others []string
 	for _, name := range s.Others {
-		if !slices.ContainsFunc(s.Members, func(m memberRow) bool { return m.Node == name }) {
+		switch {
+		case slices.ContainsFunc(s.Members, func(m memberRow) bool { return m.Node == name }):
+			p.Linef("a new node named %s is running; to replace the member of that name, run: %s", name, doctor.SuggestForLostMember(name, name))
+		case s.seesMajority() && slices.Contains(slices.Collect(maps.Values(s.spares)), name):
+			p.Linef("%s is running, but not a member: it can replace the member that is down, as shown above", name)
+		default:
 			others = append(others, name)
-			continue
 		}
-		p.Linef("a new node named %s is running; to replace the member of that name, run: starling cluster replace %s", name, name)
 	}
 	if len(others) > 0 {
-		p.Linef("running, but not %s: %s; to add %s, run: starling cluster join %s",
+		p.Linef("running, but not %s: %s; to add %s, run: %s",
 			english.PluralWord(len(others), "a member", "members"), english.WordSeries(others, "and"),
-			english.PluralWord(len(others), "it", "them"), strings.Join(others, " "))
+			english.PluralWord(len(others), "it", "them"), shell.Command("starling cluster join %s", others...))
 	}
 }
 
@@ -485,7 +493,7 @@ func printWaits(p *base.Page, s ClusterSummary) {
 		p.Linef("waiting for %s, down for %s: %s", w.Node, formatDuration(w.Seconds), what)
 		p.Linef("  start %s, with --rejoin-empty if its disk is lost", w.Node)
 		if s.seesMajority() {
-			p.AddRow("  or, if it will not return:", "starling cluster remove "+w.Node)
+			p.AddRow("  or, if it will not return:", doctor.SuggestForLostMember(w.Node, ""))
 		}
 	}
 	for _, r := range waitReasons {

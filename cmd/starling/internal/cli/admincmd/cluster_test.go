@@ -1,6 +1,7 @@
 package admincmd
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
@@ -76,5 +77,31 @@ func TestChangeShowsRateAndTime(t *testing.T) {
 	err := base.PrintPage(&out, func(p *base.Page) { printChange(p, ClusterSummary{Change: change}) })
 	if want := "copying 20,000 records/s (21 MB/s); 900,000 records left, about 45"; err != nil || !strings.Contains(out.String(), want) {
 		t.Errorf("got %s%v", out.String(), err)
+	}
+}
+
+func TestSpareIsOfferedAsReplacement(t *testing.T) {
+	nodes := []schema.Node{
+		{Name: "n1", Member: true, Alive: true}, {Name: "n2", Member: true, Alive: true}, {Name: "n3", Member: true, Alive: true},
+		{Name: "n4", Member: true, Zone: "east"}, {Name: "n5", Member: true, Zone: "west"},
+	}
+	for want, others := range map[string][]schema.Node{
+		"remove n4, remove n5":                     {{Name: "n7"}},
+		"remove n4, replace n5 n6":                 {{Name: "n6", Alive: true, Zone: "west"}},
+		"replace n4 n6, replace n5, replace n5":    {{Name: "n5", Alive: true, Zone: "east"}, {Name: "n6", Alive: true}},
+		"replace -- n4 -a, replace n5 n6, join n7": {{Name: "-a", Alive: true}, {Name: "n6", Alive: true}, {Name: "n7", Alive: true}},
+	} {
+		s := summarizeCluster(schema.Cluster{Layout: new(schema.Layout), Nodes: slices.Concat(nodes, others)})
+		var out strings.Builder
+		err := base.PrintPage(&out, func(p *base.Page) { printSummary(p, s) })
+		var commands []string
+		for line := range strings.Lines(out.String()) {
+			if _, command, ok := strings.Cut(line, "starling cluster "); ok {
+				commands = append(commands, strings.TrimSpace(command))
+			}
+		}
+		if got := strings.Join(commands, ", "); err != nil || got != want {
+			t.Errorf("want %s, got\n%s%v", want, &out, err)
+		}
 	}
 }

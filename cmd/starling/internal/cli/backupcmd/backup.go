@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
@@ -405,25 +406,22 @@ func (c *backupRestoreCmd) hasData(ctx context.Context, target *Cluster, only re
 
 // adviseReplacement says how to make the selected keys of the cluster with the given ID equal to the backup m.
 func (c *backupRestoreCmd) adviseReplacement(m *backup.Manifest, only repository.Selection, clusterID string) string {
-	name := "BUCKET"
-	if only.Bucket != "" {
-		name = base.ShellQuote(only.Bucket)
-	}
-	selection, removal := "--bucket "+name, "starling bucket delete "+name+" --with-keys"
+	name := cmp.Or(only.Bucket, "BUCKET")
+	selection, removal := shell.Flag("--bucket", name), shell.Command("starling bucket delete %s --with-keys", name)
 	switch {
 	case only.Name != "":
-		selection += " --key=" + base.ShellQuote(only.Name)
-		removal = "starling delete --items " + base.ShellQuote(only.Bucket+"/"+only.Name)
+		selection += " --key=" + shell.Quote(only.Name)
+		removal = shell.Command("starling delete --items %s", only.Bucket+"/"+only.Name)
 	case only.Prefix != "":
-		selection += " --prefix=" + base.ShellQuote(only.Prefix)
-		removal = "starling delete " + name + " --prefix=" + base.ShellQuote(only.Prefix)
+		selection += " --prefix=" + shell.Quote(only.Prefix)
+		removal = shell.Command("starling delete %s --prefix="+shell.Quote(only.Prefix), name)
 	}
-	restore := fmt.Sprintf("starling backup restore %s --at %s %s", base.ShellQuote(c.Place), m.ID, selection)
+	restore := "starling backup restore %s --at " + m.ID + " " + selection
 	if m.Cluster == clusterID {
-		return "to make the keys equal to the backup, run " + restore + " --rewind"
+		return "to make the keys equal to the backup, run " + shell.Command(restore+" --rewind", c.Place)
 	}
 	return "to make the keys equal to the backup, stop their writers, back up this cluster to its own repository, run " + removal +
-		", and then run " + restore + " --deleted"
+		", and then run " + shell.Command(restore+" --deleted", c.Place)
 }
 
 // explainShortfall returns an error that names the remedy if a restore lacks records or partitions.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup/cluster"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -160,8 +161,8 @@ func checkCompatible(source, target schema.Bucket) error {
 		return base.Usagef("bucket %s has policy=%s, but %s in the backup has policy=%s: %s",
 			target.Bucket, target.Policy, source.Bucket, source.Policy, remedy)
 	case isLinearizable(source) && !isLinearizable(target):
-		return base.Usagef("bucket %s is not linearizable, but %s in the backup is: run starling bucket set %[1]s --home, or %[3]s",
-			target.Bucket, source.Bucket, remedy)
+		return base.Usagef("bucket %s is not linearizable, but %s in the backup is: run %s, or %s",
+			target.Bucket, source.Bucket, shell.Command("starling bucket set %s --home", target.Bucket), remedy)
 	}
 	return nil
 }
@@ -172,10 +173,11 @@ func checkRedisBuckets(missing, present bucketProperties, renamed bool) error {
 	for _, name := range slices.Sorted(maps.Keys(missing)) {
 		switch db, rival, ok := bucket.FindRedisRival(name, present.has); {
 		case ok && renamed:
-			return base.Usagef("Redis database %d uses bucket %s, not %s: use --into %[2]s", db, rival, name)
+			return base.Usagef("Redis database %d uses bucket %s, not %s: use %s", db, rival, name, shell.Flag("--into", rival))
 		case ok:
-			return base.Usagef("Redis database %d uses bucket %s, not %s: restore it with --database %[1]d --into %[2]s, and other buckets "+
-				"with --bucket; or, if its current keys are not needed, first run starling bucket delete %[2]s --with-keys", db, rival, name)
+			return base.Usagef("Redis database %d uses bucket %s, not %s: restore it with --database %[1]d %[4]s, and other buckets "+
+				"with --bucket; or, if its current keys are not needed, first run %[5]s",
+				db, rival, name, shell.Flag("--into", rival), shell.Command("starling bucket delete %s --with-keys", rival))
 		}
 	}
 	return nil

@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/backup/cluster"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/setting"
 	"github.com/starling-kv/starling/kv"
@@ -66,7 +67,7 @@ func checkDatabaseBucket(settings setting.Values, b schema.Bucket, renamed bool)
 		return nil
 	}
 	if !renamed {
-		reason += fmt.Sprintf(" and --bucket %s, and restore the other buckets with --bucket; or remove redis-mode", b.Bucket)
+		reason += fmt.Sprintf(" and %s, and restore the other buckets with --bucket; or remove redis-mode", shell.Flag("--bucket", b.Bucket))
 	}
 	return base.Usagef("Redis database %d could not use bucket %s, because %s", db, b.Bucket, reason)
 }

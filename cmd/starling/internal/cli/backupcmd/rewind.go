@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup/cluster"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/backup/rewind"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
@@ -307,7 +308,7 @@ func (r *rewinder) applyPlan(ctx context.Context, plan *rewind.Plan) error {
 // formatUndo returns the command that rewinds the same keys to the undo point.
 func (r *rewinder) formatUndo(undoPoint string) string {
 	c, only := r.flags, r.options.Only
-	words := []string{"starling backup restore", base.ShellQuote(c.Place), "--rewind"}
+	words := []string{"starling backup restore %s --rewind"}
 	flags := [][2]string{
 		{"at", undoPoint}, {"bucket", only.Bucket}, {"prefix", only.Prefix}, {"key", only.Name},
 	}
@@ -320,7 +321,7 @@ func (r *rewinder) formatUndo(undoPoint string) string {
 	}
 	for _, flag := range flags {
 		if flag[1] != "" {
-			words = append(words, "--"+flag[0]+"="+base.ShellQuote(flag[1]))
+			words = append(words, "--"+flag[0]+"="+shell.Quote(flag[1]))
 		}
 	}
 	if c.WritersStopped {
@@ -329,7 +330,7 @@ func (r *rewinder) formatUndo(undoPoint string) string {
 	if c.Force {
 		words = append(words, "--force")
 	}
-	return strings.Join(words, " ")
+	return shell.Command(strings.Join(words, " "), c.Place)
 }
 
 // sendRequest sends steps to any member that can apply them, and retries for a while.

@@ -8,6 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -28,7 +29,7 @@ func findDatabaseProblem(ctx context.Context, flags base.ClusterFlags, b client.
 		return ""
 	}
 	return fmt.Sprintf("Redis clients may be unable to use bucket %s: if it is meant for them, "+
-		"run starling bucket set %[1]s --policy lww --home (changing the policy discards siblings)", b.Name)
+		"run %s (changing the policy discards siblings)", b.Name, shell.Command("starling bucket set %s --policy lww --home", b.Name))
 }
 
 // fetchSettings returns one node's report on its settings.
