@@ -56,12 +56,12 @@ func encodeNumber(text string) Value {
 //
 // If the document exceeds [MaxEntries] or [MaxValueBytes], it has no values, and the error is the [kv.Error] that refuses its write.
 func (d *Definition) Extract(document []byte) ([]Value, error) {
-	x := extractors.Get().(*extractor) //nolint:forcetypeassert // the pool holds nothing else
+	x, _ := extractors.Get().(*extractor)
 	defer x.release()
 	x.kind, x.input = d.Type, *bytes.NewBuffer(document) // the decoder reads a Buffer without a copy
 	x.decoder.Reset(&x.input, lenient)
 	if x.readValue(d.Pointer) != nil {
-		return nil, nil //nolint:nilerr // only JSON is indexed
+		return nil, nil
 	}
 	if _, err := x.decoder.ReadToken(); !errors.Is(err, io.EOF) {
 		return nil, nil

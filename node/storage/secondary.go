@@ -30,14 +30,15 @@ func summarize(d *index.Definition, document []byte) indexSummary {
 	return indexSummary{values, err != nil}
 }
 
-func (m *indexSummary) add(o indexSummary) {
+func (m indexSummary) with(o indexSummary) indexSummary {
 	if m.isSkipped = m.isSkipped || o.isSkipped; m.values == nil {
 		m.values = o.values
-		return
+		return m
 	}
 	m.values = slices.Concat(m.values, o.values)
 	slices.Sort(m.values)
 	m.values = slices.Compact(m.values)
+	return m
 }
 
 // without returns the part of m that o lacks.
@@ -102,9 +103,9 @@ func summarizeRecord(d *index.Definition, r *kv.Record, summarizeLarge func(*kv.
 		switch v := &r.Live[i]; {
 		case v.Value.Kind != kv.KindValue:
 		case v.Value.External:
-			all.add(summarizeLarge(v))
+			all = all.with(summarizeLarge(v))
 		default:
-			all.add(summarize(d, v.Value.Inline))
+			all = all.with(summarize(d, v.Value.Inline))
 		}
 	}
 	return all

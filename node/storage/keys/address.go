@@ -226,9 +226,7 @@ func ParseAddress(b []byte) (Address, error) {
 		a.Slot.Partition = r.Uint16()
 		a.Dot = vclock.Dot{Actor: vclock.Actor(r.Uint64()), Counter: r.Uint64()}
 		a.Piece = r.Uint16()
-		if a.Dot.Actor == 0 || a.Dot.Counter == 0 {
-			r.Fail(wire.ErrBadValue)
-		}
+		r.RejectIf(min(uint64(a.Dot.Actor), a.Dot.Counter) == 0)
 	case SpacePart:
 		a.ID, a.Piece = r.Uint64(), r.Uint16()
 	case SpaceJournal, SpaceBuild:
