@@ -235,11 +235,7 @@ func (e *examination) summarizeHealthy() string {
 	}
 	parts = append(parts, e.summarizeRoundTrips()...)
 	parts = append(parts, e.summarizeLinks()...)
-	incomplete := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == DataLost || f.Row == FilesLost || f.Row == CatchingUp })
-	for _, report := range e.Repairs {
-		incomplete = incomplete || slices.ContainsFunc(report.Hints, func(h schema.HintState) bool { return h.Count > 0 })
-	}
-	if l := e.Layout.Copies; l.Wanted > 0 && l.Fewest == l.Wanted && !incomplete && e.allMembersReported() {
+	if l := e.Layout.Copies; l.Wanted > 0 && l.Fewest == l.Wanted && !e.lacksWrites() && e.allMembersReported() {
 		parts = append(parts, fmt.Sprintf("%d of %d copies of every partition", l.Fewest, l.Wanted))
 	}
 	if last := e.lastBackup(); last != nil {
@@ -248,6 +244,16 @@ func (e *examination) summarizeHealthy() string {
 		parts = append(parts, "no backup yet")
 	}
 	return strings.Join(parts, "; ")
+}
+
+// lacksWrites reports whether some replica is known to lack data.
+func (e *examination) lacksWrites() bool {
+	for _, report := range e.Repairs {
+		if slices.ContainsFunc(report.Hints, func(h schema.HintState) bool { return h.Count > 0 }) {
+			return true
+		}
+	}
+	return slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == DataLost || f.Row == FilesLost || f.Row == CatchingUp })
 }
 
 // allMembersReported reports whether every member has sent its state. The layout's count of copies relies on gossip, which takes
