@@ -163,7 +163,7 @@ func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 }
 
 // checkIndexLimits refuses a value that an index would have to skip.
-func (p *Put) checkIndexLimits(indexes []index.Definition) error {
+func (p Put) checkIndexLimits(indexes []index.Definition) error {
 	err := index.CheckLimits(indexes, p.Value)
 	for i := 0; i < len(p.Ops) && err == nil; i++ {
 		if op := &p.Ops[i]; op.Item.Kind == 0 {

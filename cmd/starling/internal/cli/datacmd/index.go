@@ -26,7 +26,7 @@ type indexCreateCmd struct {
 
 	Bucket   string `arg:"" help:"The bucket."`
 	Name     string `arg:"" help:"The name of the index."`
-	JSON     string `name:"json" required:"" placeholder:"POINTER" help:"The indexed field, as a JSON pointer such as /email."`
+	JSON     string `name:"json" required:"true" placeholder:"POINTER" help:"The indexed field, as a JSON pointer such as /email."`
 	Type     string `enum:"string,number" default:"string" help:"The type of the field: string or number."`
 	PerGroup bool   `help:"Index each key group separately, so that a query reads only that group's replicas."`
 	Unique   bool   `help:"Allow each value only once in a key group of a linearizable bucket. Implies --per-group."`
