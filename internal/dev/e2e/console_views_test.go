@@ -139,7 +139,7 @@ func checkAlignment(p *console) {
 }
 
 func checkAddresses(c *devCluster, p *console) {
-	var puts []string
+	puts := make([]string, 0, 170)
 	for i := range 170 {
 		puts = append(puts, fmt.Sprintf(`{"put":"users/u%03d","value":"v"}`, i))
 	}
@@ -196,7 +196,7 @@ func checkOddAddresses(c *devCluster, p *console) {
 }
 
 func checkIndexes(c *devCluster, p *console) {
-	var puts []string
+	puts := make([]string, 0, 120)
 	for i := range 120 { // the numbers have more digits than JavaScript can hold, and fall as the keys rise
 		document := fmt.Sprintf(`{"id":%d,"email":"<b>a+%d</b>"}`, 9007199254741199-i, i)
 		puts = append(puts, fmt.Sprintf(`{"put":"people~tag/{acme}/p%03d","value":%q}`, i, document))
