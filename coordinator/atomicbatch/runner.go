@@ -92,7 +92,9 @@ func (c *commit) addBatch(ctx context.Context, b *receivedBatch) (err error) {
 }
 
 // readKey returns the values and the state of a key.
-func (c *commit) readKey(ctx context.Context, key kv.Key, withData bool) (got coordinator.GetResult, state coordinator.KeyState, err error) {
+func (c *commit) readKey(
+	ctx context.Context, key kv.Key, withData bool,
+) (got coordinator.GetResult, state coordinator.KeyState, err error) {
 	t, err := c.txn.At(key)
 	if err != nil {
 		return got, state, err

@@ -56,7 +56,7 @@ func (p plantedBug) apply(root string) (map[string][]byte, error) {
 func bugs() []plantedBug {
 	return slices.Concat(
 		absenceBugs(), sessionTokenBugs(), sessionReadBugs(), sessionMarkBugs(), falseExpiryBugs(), formerRoleBugs(), recoveringRoleBugs(),
-		disasterBugs(), clientRetryBugs(),
+		disasterBugs(), clientRetryBugs(), uniqueBugs(),
 		requestBugs(), replacementBugs(), retryBugs(), homeBugs(), groupLogBugs(), switchBugs(), replyBugs(), repairBugs(), layoutBugs(),
 		logProofBugs(), groupedGetBugs(), copyBugs(),
 		matchBugs(), batchBugs(), transitionBugs(), lostVoteBugs(), rebuildBugs(),

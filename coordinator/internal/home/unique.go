@@ -113,7 +113,9 @@ func describeChanges(
 }
 
 // checkIndex checks a step against one index, as far as the facts allow. It adds those that it lacks to missing.
-func (f *uniqueFacts) checkIndex(d *index.Definition, changes []index.KeyChange, blobs map[string][]kv.Blob, missing *missingFactsError) error {
+func (f *uniqueFacts) checkIndex(
+	d *index.Definition, changes []index.KeyChange, blobs map[string][]kv.Blob, missing *missingFactsError,
+) error {
 	claims := d.FindClaims(changes, func(name string, v *kv.Version) []index.Value {
 		data, id := v.Value.Inline, documentID{*d, name, v.Dot}
 		if i := slices.IndexFunc(blobs[name], func(b kv.Blob) bool { return b.Dot == v.Dot }); i >= 0 {

@@ -109,7 +109,8 @@ func (s *search) searchGroups(ctx context.Context, node Node, d *index.Definitio
 func commitLog(ctx context.Context, node Node, key kv.Key) error {
 	// The home stores the result of a check in the log record, whether or not the condition holds.
 	check := atomicbatch.Request{Verb: atomicbatch.Check, Key: key, Condition: coordinator.Condition{IfAbsent: true}}
-	_, err := node.SendBatch(ctx, atomicbatch.Batch{Options: coordinator.Options{Timeout: callTimeout}, Requests: []atomicbatch.Request{check}})
+	batch := atomicbatch.Batch{Options: coordinator.Options{Timeout: callTimeout}, Requests: []atomicbatch.Request{check}}
+	_, err := node.SendBatch(ctx, batch)
 	if hasCode(err, kv.CodePrecondition) {
 		return nil
 	}

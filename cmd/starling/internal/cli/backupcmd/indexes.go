@@ -28,8 +28,8 @@ func createIndexes(ctx context.Context, nodes *cluster.Client, to schema.Bucket,
 		switch err := putIndex(ctx, nodes, to.Bucket, x); {
 		case err == nil:
 		case x.Unique && kv.Grouped(to.Bucket) && to.Home != nil && *to.Home:
-			failed = errors.Join(failed, fmt.Errorf("bucket %s has its keys, but lacks the unique index %s on %s: %w; add it with starling index create",
-				to.Bucket, base.Printable(x.Name), base.Printable(x.JSON), err))
+			failed = errors.Join(failed, fmt.Errorf("bucket %s has its keys, but lacks the unique index %s on %s: %w; "+
+				"add it with starling index create", to.Bucket, base.Printable(x.Name), base.Printable(x.JSON), err))
 		default:
 			warnOfMissingIndex(notes, to.Bucket, x, err)
 		}
