@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/index"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -68,7 +69,15 @@ func (u documentUser) checkUniqueCreation() {
 	u.expect(putEmail("bob", "ann", ""), "204 ")
 	u.createUniqueIndex(`such as \"{a}ann\" and \"{a}bob\"`)
 	u.expect("GET /buckets/BUCKET/indexes", `"indexes":[]`)
+	for _, oversized := range []string{
+		"[" + strings.Repeat(`"ann",`, index.MaxEntries) + `"ann"]`, `"` + strings.Repeat("x", kv.InlineLimit) + `"`,
+	} {
+		u.expect("PUT "+keyPath("bob")+`?overwrite=true {"email":`+oversized+"}", "204 ")
+		u.createUniqueIndex(`such as \"{a}bob\": shorten`)
+	}
 	u.expect(putEmail("bob", "bob", ""), "204 ")
+	u.expect(putEmail("expired", strings.Repeat("x", index.MaxValueBytes+1), "&ttl=1s"), "204 ")
+	waitFor(u.t, "the key has expired", func() bool { return u.expect("GET "+keyPath("expired"), "").status == http.StatusNotFound })
 	u.createUniqueIndex("200 ")
 	u.expect("GET /buckets/BUCKET/indexes", `"ready":true`)
 }
@@ -81,6 +90,8 @@ func (u documentUser) checkUniqueWrites() {
 		{"PUT " + keyPath("cid") + `?exclusive=true {"email":["cid","ann"]}`, taken},
 		{"PATCH " + keyPath("bob") + ` {"email":"ann"}`, taken},
 		{"PATCH " + keyPath("bob") + ` {"age":3}`, `200 {"email":"bob","age":3}`},
+		{"PATCH " + keyPath("bob") + ` {"name":"cut \ud83d"}`, "200 "},
+		{putEmail("cid", "bob", ""), taken},
 		{putEmail("ann", "ann", ""), "204 "},
 		{"PUT " + keyPath("cid") + `?overwrite=true {"email":"ann"` + large, taken},
 		{"PUT " + keyPath("cid") + `?overwrite=true&ttl=1h {"email":"cid"` + large, "204 "},

@@ -44,25 +44,24 @@ func (b *buckets) DescribeIndexes(_ context.Context, name string) (list schema.I
 	e, _ := b.Table().Get(name)
 	list.Indexes = make([]schema.IndexStatus, len(e.Indexes()))
 	for i, d := range e.Indexes() {
-		status := schema.IndexStatus{Index: admin.DescribeIndex(d), Progress: b.measureBuild(d)}
-		status.Ready = status.Progress == 1
-		skipped, err := b.node.store.CountSkipped(d.ID)
-		if err != nil {
+		if list.Indexes[i], err = b.describeIndex(d); err != nil {
 			return list, err
 		}
-		for _, count := range skipped {
-			status.Skipped += count
-		}
-		list.Indexes[i] = status
 	}
 	return list, nil
 }
 
-// measureBuild returns how much of an index the store has built, from 0 to 1.
-func (b *buckets) measureBuild(d index.Definition) float64 {
+// describeIndex returns how much of an index the store has built, and how many keys it has skipped.
+func (b *buckets) describeIndex(d index.Definition) (schema.IndexStatus, error) {
+	status := schema.IndexStatus{Index: admin.DescribeIndex(d), Progress: 1}
 	_, err := b.node.store.FindSecondary(d.ID)
 	if building, ok := errors.AsType[*storage.SecondaryError](err); ok {
-		return building.Progress
+		status.Progress = building.Progress
 	}
-	return 1
+	status.Ready = status.Progress == 1
+	skipped, err := b.node.store.CountSkipped(d.ID)
+	for _, count := range skipped {
+		status.Skipped += count
+	}
+	return status, err
 }

@@ -40,8 +40,9 @@ func (u uniqueNode) AdvanceIndex(_ context.Context, d index.Definition, to index
 	return u.buckets.updateTable(func(t bucket.Table) (bucket.Table, error) { return t.AdvanceIndex(d, to), nil })
 }
 
-func (u uniqueNode) MeasureBuild(_ context.Context, d index.Definition) (float64, error) {
-	return u.buckets.measureBuild(d), nil
+func (u uniqueNode) MeasureBuild(_ context.Context, d index.Definition) (progress float64, skipped uint64, err error) {
+	status, err := u.buckets.describeIndex(d)
+	return status.Progress, status.Skipped, err
 }
 
 func (uniqueNode) InformMembers(context.Context, string) error { return nil }
@@ -52,6 +53,10 @@ func (u uniqueNode) ListNames(ctx context.Context, member kv.NodeID, req message
 
 func (u uniqueNode) List(ctx context.Context, l coordinator.List) (coordinator.ListResult, error) {
 	return u.buckets.node.coordinator.List(ctx, l)
+}
+
+func (u uniqueNode) Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error) {
+	return u.buckets.node.coordinator.Get(ctx, g)
 }
 
 func (u uniqueNode) SendBatch(ctx context.Context, b atomicbatch.Batch) ([]coordinator.GetResult, error) {

@@ -59,7 +59,7 @@ func (d *Definition) Extract(document []byte) ([]Value, error) {
 	x, _ := extractors.Get().(*extractor)
 	defer x.release()
 	x.kind, x.input = d.Type, *bytes.NewBuffer(document) // the decoder reads a Buffer without a copy
-	x.decoder.Reset(&x.input, lenient)
+	x.decoder.Reset(&x.input, lenient...)
 	if x.readValue(d.Pointer) != nil {
 		return nil, nil
 	}
@@ -102,10 +102,11 @@ func (d *Definition) explainLimit(limit, remedy string) error {
 	}
 }
 
-var (
-	lenient    = jsontext.AllowDuplicateNames(true)
-	extractors = sync.Pool{New: func() any { return new(extractor) }}
-)
+// lenient accepts what the parsers of applications accept. JavaScript writes an escape such as \ud83d for a string that was cut inside a
+// character. That must not take a document out of its indexes, and thereby free its unique values.
+var lenient = []jsontext.Options{jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)}
+
+var extractors = sync.Pool{New: func() any { return new(extractor) }}
 
 // An extractor collects the values at one JSON pointer, in a single pass over a document.
 type extractor struct {
@@ -179,7 +180,7 @@ func (x *extractor) unquote(quoted []byte) bool {
 	if len(quoted) > len(`\u0000`)*MaxValueBytes+2 {
 		return false
 	}
-	x.text, _ = jsontext.AppendUnquote(x.text[:0], quoted)
+	x.text, _ = jsontext.AppendUnquote(x.text[:0], quoted) // invalid Unicode becomes U+FFFD
 	return len(x.text) <= MaxValueBytes
 }
 

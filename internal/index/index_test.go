@@ -35,7 +35,9 @@ func TestExtract(t *testing.T) {
 		{"/a", `{"a": "x"`, nil},
 		{"/a", `{"a": "x"} {}`, nil},
 		{"/a", `{"a": "` + longest + `x", }`, nil},
-		{"/a", "{\"a\": \"\xff\"}", nil},
+		{"/a", `{"\udc00": "cut \ud83d", "a": "x"}`, []Value{"x"}},
+		{"/a", `{"a": "x\ud83dy"}`, []Value{"x\ufffdy"}},
+		{"/a", "{\"a\": \"x\xffy\"}", []Value{"x\ufffdy"}},
 		{"/a", strings.Repeat("[", 20000), nil},
 		{"/a", ``, nil},
 	} {

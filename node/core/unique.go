@@ -56,16 +56,16 @@ func (a uniqueAdapter) AdvanceIndex(ctx context.Context, d index.Definition, to 
 	return err
 }
 
-func (a uniqueAdapter) MeasureBuild(ctx context.Context, d index.Definition) (float64, error) {
+func (a uniqueAdapter) MeasureBuild(ctx context.Context, d index.Definition) (progress float64, skipped uint64, err error) {
 	list, err := newBucketAdmin(a.Core).DescribeIndexes(ctx, d.Bucket)
 	i := slices.IndexFunc(list.Indexes, func(s schema.IndexStatus) bool { return s.Name == d.Name })
 	if err != nil || i < 0 {
-		return 0, err
+		return 0, 0, err
 	}
 	if len(list.Unheard) > 0 {
-		return 0, fmt.Errorf("member %s does not respond; start or remove it", list.Unheard[0])
+		return 0, 0, fmt.Errorf("member %s does not respond; start or remove it", list.Unheard[0])
 	}
-	return list.Indexes[i].Progress, nil
+	return list.Indexes[i].Progress, list.Indexes[i].Skipped, nil
 }
 
 func (a uniqueAdapter) InformMembers(ctx context.Context, name string) error {
@@ -81,6 +81,10 @@ func (a uniqueAdapter) ListNames(ctx context.Context, member kv.NodeID, req mess
 
 func (a uniqueAdapter) List(ctx context.Context, l coordinator.List) (coordinator.ListResult, error) {
 	return a.coordinator.List(ctx, l)
+}
+
+func (a uniqueAdapter) Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error) {
+	return a.coordinator.Get(ctx, g)
 }
 
 func (a uniqueAdapter) SendBatch(ctx context.Context, b atomicbatch.Batch) ([]coordinator.GetResult, error) {

@@ -36,13 +36,15 @@ type Node interface {
 	Buckets() bucket.Table
 	// AdvanceIndex stores a later stage of an index, and sends it to the other nodes.
 	AdvanceIndex(ctx context.Context, d index.Definition, to index.Stage) error
-	// MeasureBuild returns the progress of the member that has built the least of an index, from 0 to 1.
-	MeasureBuild(ctx context.Context, d index.Definition) (float64, error)
+	// MeasureBuild returns the progress of the member that has built the least of an index, from 0 to 1, and how many keys the members
+	// have skipped.
+	MeasureBuild(ctx context.Context, d index.Definition) (progress float64, skipped uint64, err error)
 	// InformMembers returns nil once every member has this node's properties of a bucket, and has stored its queued writes.
 	InformMembers(ctx context.Context, bucket string) error
 	// ListNames lists the keys that one member stores.
 	ListNames(ctx context.Context, member kv.NodeID, req message.ListRequest) (message.ListReply, error)
 	List(ctx context.Context, l coordinator.List) (coordinator.ListResult, error)
+	Get(ctx context.Context, g coordinator.Get) (coordinator.GetResult, error)
 	SendBatch(ctx context.Context, b atomicbatch.Batch) ([]coordinator.GetResult, error)
 }
 
@@ -86,8 +88,8 @@ func NewCreator(node Node, log *zap.Logger) *Creator {
 // Wake tells the creator that the bucket table may have changed. It does not block.
 func (c *Creator) Wake() { notify.Set(c.wakeup) }
 
-// Await returns nil once an index is verified. If keys have equal values, the error has the code [kv.CodeTaken] and names them, and
-// the caller should drop the index. If ctx ends first, the error has the code [kv.CodeNotReady], and the work goes on.
+// Await returns nil once an index is verified. If keys have equal values, or cannot be compared, the error has the code [kv.CodeTaken]
+// and names them, and the caller should drop the index. If ctx ends first, the error has the code [kv.CodeNotReady], and the work goes on.
 func (c *Creator) Await(ctx context.Context, d index.Definition) error {
 	c.mu.Lock()
 	j := c.findJob(d.ID)
@@ -187,7 +189,7 @@ func (c *Creator) advanceAll(ctx context.Context, indexes []index.Definition) (h
 		c.mu.Lock()
 		if j.err, j.failedAt, hasWork = err, time.Now(), true; j.hasDuplicates(duplicatesPause) {
 			c.log.Warn("could not create a unique index", zap.String("bucket", d.Bucket), zap.String("index", d.Name),
-				zap.String("reason", "keys have equal values: repeat starling index create to see them"))
+				zap.String("reason", "keys have equal or oversized values: repeat starling index create to see them"))
 		}
 		c.mu.Unlock()
 	}
@@ -201,9 +203,12 @@ func (c *Creator) advanceIndex(ctx context.Context, d index.Definition, j *job) 
 		return errors.New("the bucket is still being migrated to homes")
 	}
 	if e.StageOf(d.ID) == index.Building {
-		progress, err := c.node.MeasureBuild(ctx, d)
+		progress, skipped, err := c.node.MeasureBuild(ctx, d)
 		if err == nil && progress < 1 {
 			err = fmt.Errorf("%.0f%% of it is built", 100*progress)
+		}
+		if err == nil && skipped > 0 {
+			err = findOversized(ctx, c.node, &d)
 		}
 		if err == nil {
 			err = c.node.AdvanceIndex(ctx, d, index.Enforced)
