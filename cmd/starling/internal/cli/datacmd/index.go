@@ -44,6 +44,9 @@ Examples:
 
 // Run creates an index.
 func (c *indexCreateCmd) Run(ctx context.Context, env *base.Env) error {
+	if c.Unique && c.NoWait {
+		return base.Usagef("--no-wait cannot be combined with --unique, which must wait for the search for duplicates: omit --no-wait")
+	}
 	return c.WithClient(ctx, func(cl *client.Client) error {
 		wanted := client.Index{Name: c.Name, JSON: c.JSON, Type: client.IndexType(c.Type), PerGroup: c.PerGroup, Unique: c.Unique}
 		if err := cl.CreateIndex(ctx, c.Bucket, wanted); err != nil {
@@ -112,7 +115,10 @@ func printIndexes(p *base.Page, all []client.IndexStatus) {
 		case s.PerGroup:
 			scope = "group"
 		}
-		if !s.Ready {
+		switch {
+		case isUnverified(s):
+			state = "unverified"
+		case !s.Ready:
 			state = fmt.Sprintf("building, %d%%", int(100*s.Progress))
 		}
 		p.AddRow(s.Name, base.Printable(s.JSON), s.Type, scope, state, humanize.Comma(s.Skipped))
@@ -120,7 +126,14 @@ func printIndexes(p *base.Page, all []client.IndexStatus) {
 	if slices.ContainsFunc(all, func(s client.IndexStatus) bool { return s.Skipped > 0 }) {
 		p.Linef("queries miss the skipped keys, whose values exceed the limits of an index or are unreadable: write them again")
 	}
+	if slices.ContainsFunc(all, isUnverified) {
+		p.Linef("an unverified index may have duplicates: repeat its starling index create to get the result")
+	}
 }
+
+// isUnverified reports whether a unique index is built, but not known to be free of duplicates. If it has some, only a request to create
+// it ends that state.
+func isUnverified(s client.IndexStatus) bool { return s.Unique && !s.Ready && s.Progress == 1 }
 
 type indexDropCmd struct {
 	base.ClusterFlags
