@@ -27,7 +27,7 @@ func TestOnlyANearlyEmptyNodeCopiesInBulk(t *testing.T) {
 
 func TestRunsCoverThePlanInOrder(t *testing.T) {
 	for _, sizes := range [][]uint64{{1}, {1, 1, 1, 1, 1, 1, 1, 1}, {100, 1, 1}, {1, 1, 100}, {3, 50, 2, 50, 1, 1}} {
-		var plan []bulkPart
+		plan := make([]bulkPart, 0, len(sizes))
 		var total uint64
 		for i, size := range sizes {
 			plan, total = append(plan, bulkPart{partition: uint16(i), records: size}), total+size

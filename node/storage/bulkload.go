@@ -27,7 +27,13 @@ type BulkLoad struct {
 	loader   engine.Loader
 	expected uint64 // number of records
 	added    atomic.Uint64
+	// seq is the sequence number of all loaded records. It lies far ahead, because watchers and links must not pass it before the
+	// records are visible.
+	seq kv.Moment
 }
+
+// seqReserve is more changes than a store commits during any bulk load, and a sixteenth of those that one start can number.
+const seqReserve = 1 << 38
 
 // BeginBulkLoad starts a load of about the given number of records. The caller must close it before the next one, and before
 // the store.
@@ -54,7 +60,8 @@ func (s *Store) BeginBulkLoad(records uint64) (*BulkLoad, error) {
 		indexes[d.ID].isComplete.Store(true)
 	}
 	next.secondary.publish(indexes, nil)
-	return &BulkLoad{live: s, next: next, loader: loader, expected: records}, nil
+	seq := max(s.Sequence(), kv.FirstMoment(s.Starts())) + seqReserve
+	return &BulkLoad{live: s, next: next, loader: loader, expected: records, seq: seq}, nil
 }
 
 // Close frees the disk space of the engine that the store does not use. All writers must be closed.
@@ -154,6 +161,7 @@ func (w *BulkWriter) addRecord(slot kv.Slot, c Change) error {
 		return err
 	}
 	p, key := &w.round.plan, keys.SlotAddress(slot).Bytes()
+	c.Record.Mine.At = w.load.seq
 	p.reset()
 	p.envelopes.endRound(nil)
 	// Options.Random belongs to the commit goroutine. The digest is just as unique.

@@ -336,9 +336,12 @@ func TestBulkLoadIsReportedToWatchers(t *testing.T) {
 	l, err := r.load(40)
 	_, _, _, watchErr := r.store.Changes(t.Context(), "bucket", 0)
 	r.writeLive(100, 400)
-	since := r.store.Sequence()
+	since, floor := r.store.Sequence(), r.store.Floor()
 	if err := errors.Join(err, watchErr, l.Finish(func() error { return nil })); err != nil {
 		t.Fatal(err)
+	}
+	if r.store.Floor() != floor {
+		t.Error("the floor has risen, which resets watchers once all replicas of a partition are new")
 	}
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()

@@ -223,14 +223,8 @@ func (m *mirror) checkComplete() error {
 // switchEngines makes the store use the second engine, in which the round "to" has stored all of the store's entries.
 func (l *BulkLoad) switchEngines(r, to *round) error {
 	s, next := l.live, l.next
-	// The loaded records have no sequence numbers, and so count as changed at the floor. Watchers and links that have passed the old
-	// floor would miss them.
-	var floor kv.Moment
-	if s.HasSchema(kv.SchemaTimes) {
-		floor = r.nextSeq()
-		if err := to.raiseFloor(floor); err != nil {
-			return err
-		}
+	if r.nextSeq() >= l.seq {
+		return errors.New("the store's sequence numbers have passed those of the loaded records")
 	}
 	indexes := next.secondary.set.Load().byID // the store's builder later adds and drops those that have changed since
 	for _, id := range slices.Sorted(maps.Keys(indexes)) {
@@ -256,9 +250,7 @@ func (l *BulkLoad) switchEngines(r, to *round) error {
 	s.SyncIndexes()
 	s.bulkLoads.Add(1)
 	s.recordWrites.Add(l.added.Load())
-	if floor != 0 {
-		s.changes.restartAt(floor, len(s.trees.partitions))
-	}
+	s.changes.skipTo(l.seq, len(s.trees.partitions))
 	return nil
 }
 
@@ -278,19 +270,20 @@ func (ts *trees) replaceAfter(adopt func() error, next *trees) error {
 	return nil
 }
 
-// restartAt publishes a new floor, at which all records count as changed. Watchers must then scan the records.
-func (t *changeTracker) restartAt(floor kv.Moment, partitions int) {
+// skipTo publishes a sequence number at which records in any leaf may have changed. The logs lack those changes, so watchers must scan
+// the records.
+func (t *changeTracker) skipTo(seq kv.Moment, partitions int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.floor = floor
-	t.committed.Store(uint64(floor))
+	t.assigned = seq
+	t.committed.Store(uint64(seq))
 	for p := range partitions {
 		for leaf := range merkle.Leaves {
-			*t.newestSlot(uint16(p), uint8(leaf)) = floor
+			*t.newestSlot(uint16(p), uint8(leaf)) = seq
 		}
 	}
 	for _, log := range t.logs {
-		log.from, log.changes = floor, nil
+		log.from, log.changes = seq, nil
 		log.wakeReaders()
 	}
 }

@@ -23,6 +23,7 @@ func rebuildBugs() []plantedBug {
 		plant("writes behind the scan are not copied", store, "TestBulkLoadEqualsOrdinaryWrites",
 			edit{switching, "bytes.Compare(op.Key, m.cursor) < 0", "false"}),
 		plant("a hidden record goes unnoticed", store, "TestFailedBulkLoadLeavesTheStore", edit{switching, "sum != 0", "false"}),
-		plant("watchers miss the copied records", store, "TestBulkLoadIsReportedToWatchers", edit{switching, "floor != 0", "false"}),
+		plant("watchers miss the copied records", store, "TestBulkLoadIsReportedToWatchers",
+			edit{"node/storage/bulkload.go", "w.load.seq", "kv.Moment(0)"}),
 	}
 }

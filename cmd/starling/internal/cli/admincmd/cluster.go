@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/alecthomas/kong"
@@ -289,10 +290,16 @@ func (c *clusterShowCmd) Run(ctx context.Context, env *base.Env) error {
 func (s ClusterSummary) addRebuilds(ctx context.Context, cluster schema.Cluster) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	state, _ := fetchClusterState(ctx, cluster, func(n schema.Node) bool { return n.Member && n.Alive })
+	var asking sync.WaitGroup
 	for i := range s.Members {
-		s.Members[i].Rebuild = state.Repairs[s.Members[i].Node].Sync.Rebuild
+		m, own := &s.Members[i], cluster
+		own.Nodes = slices.Clone(cluster.Nodes)
+		asking.Go(func() { // separately, so that a member that hangs does not use up the time of the others
+			state, _ := fetchClusterState(ctx, own, func(n schema.Node) bool { return n.Member && n.Alive && n.Name == m.Node })
+			m.Rebuild = state.Repairs[m.Node].Sync.Rebuild
+		})
 	}
+	asking.Wait()
 }
 
 // checkOnlyNeeded returns nil if the cluster needs only the named nodes, so that all other nodes can be
