@@ -350,7 +350,9 @@ func TestBulkLoadIsReportedToWatchers(t *testing.T) {
 	}
 	missed := map[kv.Key]bool{}
 	for i := range 40 {
-		missed[bulkSlot(i).Key] = true
+		if !r.written[bulkSlot(i)] { // the watcher has passed the live writes
+			missed[bulkSlot(i).Key] = true
+		}
 	}
 	for p := range uint16(bulkPartitions) {
 		for _, leaf := range r.store.ChangedLeaves(p, 0, since) {
