@@ -72,11 +72,11 @@ func TestLostDictionary(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	m := openModelDisk(t, nil)
 	m.writeOrders(0, 100, "")
-	removeFile := func() { m.check(os.Remove(m.e.dictionaryPath(1))) }
+	removeFile := func() { m.check(os.Remove(dictionaryPath(m.e.path, 1))) }
 	removeEntry := func() { commitOps(t, m.e, engine.Op{Key: dictionaryKey(1), Delete: true}) }
 	for _, lose := range []func(){
 		removeFile, removeEntry,
-		func() { flipBit(t, m.e.dictionaryPath(1), 999) },
+		func() { flipBit(t, dictionaryPath(m.e.path, 1), 999) },
 		func() { commitOps(t, m.e, engine.Op{Key: dictionaryKey(1), Value: make([]byte, 99)}) },
 		func() { removeFile(); removeEntry(); m.check(m.e.Patrol(0)) },
 	} {
