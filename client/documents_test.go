@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -99,6 +100,31 @@ func TestCreationOfUniqueIndexOutlastsAttempts(t *testing.T) {
 	defer c.Close()
 	if err := c.CreateIndex(t.Context(), groupBucket, client.Index{Name: "email", JSON: "/email", Unique: true}); err != nil {
 		t.Error(err)
+	}
+}
+
+func TestWaitForUniqueIndexReportsDuplicates(t *testing.T) {
+	b := newBatchTest(t)
+	b.patch("ann", `{"email": "a"}`)
+	b.patch("bob", `{"email": "a"}`)
+	var attempts atomic.Int32
+	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		switch {
+		case r.Method == http.MethodGet && strings.HasSuffix(r.URL.Path, "/indexes"): // the state of an abandoned creation
+			_, _ = w.Write([]byte(`{"indexes": [{"name": "email", "json": "/email", "type": "string", "unique": true, "progress": 1}]}`))
+		case r.Method == http.MethodPut && attempts.Add(1) == 1:
+			w.WriteHeader(http.StatusForbidden)
+			_, _ = w.Write([]byte(`{"code": "lacks_role", "message": "no admin"}`))
+		default:
+			b.ServeHTTP(w, r)
+		}
+	}))
+	defer proxy.Close()
+	c, _ := client.New([]string{proxy.URL}, client.Config{Attempts: 1})
+	defer c.Close()
+	if err := c.WaitForIndex(t.Context(), groupBucket, "email"); client.CodeOf(err) != kv.CodeTaken {
+		t.Errorf("got %v", err)
 	}
 }
 

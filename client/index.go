@@ -50,18 +50,22 @@ type IndexStatus struct {
 //
 // For a unique index it waits until the build is done, or ctx is. If there are duplicates, the error has the code [kv.CodeTaken].
 func (c *Client) CreateIndex(ctx context.Context, bucket string, index Index) error {
+	for round := 1; ; round++ {
+		err := c.putIndex(ctx, bucket, index)
+		if !index.Unique || CodeOf(err) != kv.CodeNotReady || c.sleep(ctx, c.backoffDelay(&attemptLog{attempts: round})) != nil {
+			return err
+		}
+	}
+}
+
+func (c *Client) putIndex(ctx context.Context, bucket string, index Index) error {
 	name := index.Name
 	index.Name = "" // the name belongs in the path
 	body, err := json.Marshal(index)
 	if err != nil {
 		return &Error{Op: "create index", Key: Key{Bucket: bucket}, Err: err}
 	}
-	for round := 1; ; round++ {
-		err = c.changeIndex(ctx, request{op: "create index", method: http.MethodPut, body: body}, bucket, name)
-		if !index.Unique || CodeOf(err) != kv.CodeNotReady || c.sleep(ctx, c.backoffDelay(&attemptLog{attempts: round})) != nil {
-			return err
-		}
-	}
+	return c.changeIndex(ctx, request{op: "create index", method: http.MethodPut, body: body}, bucket, name)
 }
 
 // DropIndex deletes an index. The documents stay.
@@ -91,6 +95,8 @@ func (c *Client) Indexes(ctx context.Context, bucket string) ([]IndexStatus, err
 }
 
 // WaitForIndex returns when an index is ready, or ctx is done. If the index does not exist, the error satisfies [IsNotFound].
+//
+// If the token may create indexes, it also finishes the creation of a unique one, and fails like [Client.CreateIndex] on duplicates.
 func (c *Client) WaitForIndex(ctx context.Context, bucket, name string) error {
 	for round := 1; ; round++ {
 		all, err := c.Indexes(ctx, bucket)
@@ -102,6 +108,11 @@ func (c *Client) WaitForIndex(ctx context.Context, bucket, name string) error {
 			err = &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf("the bucket has no index %q", name)}
 		case all[i].Ready:
 			return nil
+		case all[i].Unique && all[i].Progress == 1: // only a request to create the index reports its duplicates
+			if err := c.putIndex(ctx, bucket, all[i].Index); err != nil && CodeOf(err) != kv.CodeNotReady && CodeOf(err) != kv.CodeLacksRole {
+				return err
+			}
+			fallthrough
 		default:
 			err = c.sleep(ctx, c.backoffDelay(&attemptLog{attempts: round}))
 		}

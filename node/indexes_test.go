@@ -96,6 +96,7 @@ func TestQueriesOverHTTP(t *testing.T) {
 func (u endUser) checkIndexRefusals() {
 	for _, query := range []string{
 		"equals=a", "index=", "index=s&equals=a&start=a", "index=s&start=b&end=a", "index=n&start=10&end=9", "index=n&equals=a",
+		"index=s&end=", "index=n&end=", "index=s&equals=a&end=",
 		"index=s&group=g", "index=s&after=ann", "index=s&siblings=true", "index=s&any_n=true", "index=s&equals=" + strings.Repeat("x", 513),
 	} {
 		u.expect(400, "GET", "/kv/BUCKET?"+query, "")

@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/base/fdlimit"
+	"github.com/starling-kv/starling/internal/index"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -241,8 +242,12 @@ func (n *Node) describeMachine() *schema.Machine {
 	}
 	m.DiskResume, m.Development = n.Options().Storage.HighWater, n.cfg.DevSocket != ""
 	m.DiskInMemory, m.MemoryLimit = datadir.IsInMemory(n.cfg.Dir), n.cfg.MemoryLimit
+	m.Unverified = make(map[string][]schema.Index)
 	for _, d := range n.Buckets().Indexes() {
 		m.Indexes = append(m.Indexes, d.Bucket+" "+d.Name)
+		if e, _ := n.Buckets().Get(d.Bucket); d.Unique && e.StageOf(d.ID) != index.Verified {
+			m.Unverified[d.Bucket] = append(m.Unverified[d.Bucket], admin.DescribeIndex(d))
+		}
 	}
 	m.Pauses, m.Paused = n.pauses.SumRecent()
 	files, err := fdlimit.Get()

@@ -101,9 +101,6 @@ func (b *Service) decideFate(l admin.BackupRecord, reapNumber uint64) admin.Rest
 	if b.cfg.Buckets().CheckFeatures(l.Key.Bucket, bucket.MergingRestore) != nil {
 		reapNumber = current + 1 // another cluster may have collected the record's tombstone
 	}
-	if e, _ := b.cfg.Buckets().Get(l.Key.Bucket); e.HasUniqueIndex() {
-		reapNumber = current + 1 // a merge would bypass the home, which checks the index
-	}
 	present, err := b.readLocal(l.Key)
 	if err != nil {
 		return admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
@@ -112,6 +109,9 @@ func (b *Service) decideFate(l admin.BackupRecord, reapNumber uint64) admin.Rest
 	// change other parts of the record.
 	deleted := l.Record.Shows(0) && !present.Shows(0) && present.Clock.Dominates(l.Record.Clock)
 	if !deleted && !mustKeep(present, l.Record) && reap.ClassifyOld(l.Key, l.Record, present, reapNumber, current) == reap.Restore {
+		if e, _ := b.cfg.Buckets().Get(l.Key.Bucket); e.HasUniqueIndex() { // a merge would bypass the home, which checks the index
+			return b.decideUnmergeable(&l, present)
+		}
 		return admin.RestoreOutcome{Status: admin.RestoreMerged}
 	}
 	fate, err := b.classifyRecord(&l)
@@ -119,6 +119,20 @@ func (b *Service) decideFate(l admin.BackupRecord, reapNumber uint64) admin.Rest
 		return admin.RestoreOutcome{Status: admin.RestoreFailed, Err: err}
 	}
 	return admin.RestoreOutcome{Status: fate}
+}
+
+var errOlderValue = &kv.Error{
+	Code: kv.CodeTaken, Message: "the key has an older value, which a restore cannot replace while the bucket has a unique index",
+}
+
+// decideUnmergeable decides about a record that only a unique index keeps from being merged into the local one (present). Missing data
+// can be written again through the home. Such a write never replaces a value, so an outdated one is a failure.
+func (b *Service) decideUnmergeable(l *admin.BackupRecord, present kv.Record) admin.RestoreOutcome {
+	status, err := b.classifyRecord(l)
+	if err == nil && present.Shows(0) && (status != admin.RestorePresent || !l.Record.Shows(0)) {
+		status, err = admin.RestoreFailed, errOlderValue
+	}
+	return admin.RestoreOutcome{Status: status, Err: err, NeedsHome: status == admin.RestoreDeleted}
 }
 
 // mergeRecords merges the backup records with the given indexes into the local store, as if they were delayed

@@ -270,7 +270,10 @@ class BaseBucket[R: Runner](Handle[R]):
 
     @operation
     def wait_for_index(self, name: str, *, timeout: Duration | None = None) -> Steps[IndexInfo]:
-        """Return when an index is ready. This fails with the code "not_found" if it does not exist, or "timeout"."""
+        """Return when an index is ready. This fails with the code "not_found" if it does not exist, or "timeout".
+
+        If the token may create indexes, this also finishes the creation of a unique one, and fails with "taken" if there are duplicates.
+        """
         deadline, rounds = _compute_deadline(timeout), 0
         while True:
             index = next((index for index in (yield from self._fetch_indexes()) if index.name == name), None)
@@ -280,6 +283,12 @@ class BaseBucket[R: Runner](Handle[R]):
                 return index
             if time.monotonic() >= deadline:
                 raise StarlingError("timeout", f"the index {name!r} is only {index.progress:.0%} built", retryable=True)
+            if index.unique and index.progress == 1:  # only a request to create the index reports its duplicates
+                try:
+                    yield from self._change_index("PUT", name, {"json": index.json, "type": index.type, "unique": True})
+                except StarlingError as error:
+                    if error.code not in ("not_ready", "lacks_role"):
+                        raise
             yield back_off(rounds := rounds + 1)
 
     def _fetch_indexes(self) -> Steps[list[IndexInfo]]:

@@ -113,6 +113,12 @@ class ClientTest(unittest.TestCase):
         bucket.create_index("i", "/a", unique=True)
         self.assert_fails(lambda: bucket.create_index("i", "/a", unique=True, timeout=0), "not_ready")
 
+    def test_waiting_for_a_unique_index_reports_its_duplicates(self) -> None:
+        index = {"name": "i", "json": "/a", "type": "string", "unique": True, "progress": 1}
+        refusals = failure(503, "not_ready"), failure(403, "lacks_role"), failure(409, "taken")
+        bucket = self.connect(*(r for refusal in refusals for r in (Response(200, json={"indexes": [index]}), refusal)), attempts=1)
+        self.assert_fails(lambda: bucket.wait_for_index("i"), "taken")
+
     def test_failure_after_a_deleted_page_has_an_unknown_outcome(self) -> None:
         refused = failure(403, "lacks_role")
         bucket = self.connect(refused, Response(200, json={"deleted": 1, "next": "a"}), refused)

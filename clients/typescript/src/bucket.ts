@@ -290,12 +290,22 @@ export class Bucket {
     return (await this.#requestIndexes({ method: "GET", options })).json<{ indexes: IndexJSON[] }>("indexes").indexes.map(parseIndex);
   }
 
-  /** Returns when an index is ready. It fails with the code "not_found" if the index does not exist. */
+  /**
+   * Returns when an index is ready. It fails with the code "not_found" if the index does not exist.
+   * If the token may create indexes, it also finishes the creation of a unique one, and fails with "taken" if there are duplicates.
+   */
   async waitForIndex(name: string, options: { signal?: AbortSignal } = {}): Promise<IndexInfo> {
     for (let round = 1; ; round++) {
       const index = (await this.indexes(options)).find((other) => other.name === name);
       if (!index) throw new StarlingError("not_found", `the bucket has no index "${name}"`);
       if (index.ready) return index;
+      if (index.unique && index.progress === 1) { // only a request to create the index reports its duplicates
+        try {
+          await this.#requestIndexes({ method: "PUT", options, json: { json: index.json, type: index.type, unique: true } }, name);
+        } catch (error) {
+          if (!(error instanceof StarlingError && (error.code === "not_ready" || error.code === "lacks_role"))) throw error;
+        }
+      }
       await sleep(backoffDelay(round), options.signal);
     }
   }

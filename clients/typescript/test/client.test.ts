@@ -256,6 +256,13 @@ test("the creation of a unique index outlasts the attempts", async () => {
   assert.deepEqual(replies, []);
 });
 
+test("waiting for a unique index reports its duplicates", async () => {
+  const indexes = [{ name: "i", json: "/a", type: "string", unique: true, progress: 1 }];
+  const refusals = [failure(503, "not_ready"), failure(403, "lacks_role"), failure(409, "taken")];
+  const replies = refusals.flatMap((refusal) => [Response.json({ indexes }), refusal]);
+  await assert.rejects(connect(() => replies.shift()!, { attempts: 1 }).bucket.waitForIndex("i"), { code: "taken" });
+});
+
 test("a failure after a deleted page has an unknown outcome", async () => {
   const replies = [failure(403, "lacks_role"), Response.json({ deleted: 1, next: "a" }), failure(403, "lacks_role")];
   const { bucket } = connect(() => replies.shift()!);

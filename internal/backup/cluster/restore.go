@@ -104,7 +104,11 @@ func (s *Target) Restore(ctx context.Context, records []backup.Record) (reposito
 
 // Undelete is like Restore, but also brings back data that was deleted after the backup.
 func (s *Target) Undelete(ctx context.Context, batches []backup.KeyBatch) (repository.RestoreResult, error) {
-	return s.restoreBatches(ctx, batches, UndeletesPerRequest)
+	target := *s
+	if !s.WithDeleted { // the writes take the place of a merge, which is not atomic either
+		target.WithDeleted, target.NonAtomic = true, true
+	}
+	return target.restoreBatches(ctx, batches, UndeletesPerRequest)
 }
 
 // restoreBatches sends each batch to a replica of its key, with at most perRequest batches in a request.
@@ -129,8 +133,16 @@ func countRestored(out *repository.RestoreResult, got schema.RestoreResult) (err
 	out.Restored += got.Restored
 	out.Present += got.Present
 	out.Expired += got.Expired
-	if out.Deleted, err = appendRestoreKeys(out.Deleted, got.Deleted); err != nil {
-		return err
+	for _, k := range got.Deleted {
+		key, err := parseRestoreKey(k)
+		switch {
+		case err != nil:
+			return err
+		case k.NeedsHome:
+			out.Unmerged = append(out.Unmerged, key)
+		default:
+			out.Deleted = append(out.Deleted, key)
+		}
 	}
 	if out.Changed, err = appendRestoreKeys(out.Changed, got.Changed); err != nil {
 		return err
@@ -140,10 +152,20 @@ func countRestored(out *repository.RestoreResult, got schema.RestoreResult) (err
 		if err != nil {
 			return err
 		}
-		out.Failed = append(out.Failed, repository.Failure{Key: key, Err: errors.New(k.Error)})
+		out.Failed = append(out.Failed, repository.Failure{Key: key, Err: reportedError{k.Error, k.Code}})
 	}
 	return nil
 }
+
+// reportedError is a node's reason for not restoring a record. It wraps a [kv.Error] with the reason's code.
+type reportedError struct {
+	text string
+	code kv.Code
+}
+
+func (e reportedError) Error() string { return e.text }
+
+func (e reportedError) Unwrap() error { return &kv.Error{Code: e.code, Message: e.text} }
 
 func appendRestoreKeys(keys []kv.Key, names []schema.RestoreKey) ([]kv.Key, error) {
 	for _, k := range names {

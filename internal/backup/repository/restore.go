@@ -36,6 +36,9 @@ type RestoreResult struct {
 	// Deleted lists the records that the cluster lacks, but that were skipped because they may have been
 	// deleted since the backup.
 	Deleted []kv.Key `json:"-"`
+	// Unmerged lists the lost records that a [Target] cannot merge, because their bucket has a unique index. [Repository.Restore] writes
+	// them again, and so returns none.
+	Unmerged []kv.Key `json:"-"`
 	// Older lists the keys that hold data of this backup although a newer backup was restored before.
 	Older []kv.Key `json:"-"`
 	// Failed lists the records that could not be restored, with the reason.
@@ -54,6 +57,7 @@ func (r *RestoreResult) add(o RestoreResult) {
 	r.Expired += o.Expired
 	r.Changed = append(r.Changed, o.Changed...)
 	r.Deleted = append(r.Deleted, o.Deleted...)
+	r.Unmerged = append(r.Unmerged, o.Unmerged...)
 	r.Older = append(r.Older, o.Older...)
 	r.Failed = append(r.Failed, o.Failed...)
 }
@@ -130,20 +134,18 @@ func (v *Repository) restoreSpan(ctx context.Context, m RestoreOptions, s backup
 	if err != nil {
 		return out, err
 	}
-	if m.Target, err = v.guardTarget(ctx, m, s, x); err != nil {
+	guarded := m
+	if guarded.Target, err = v.guardTarget(ctx, m, s, x); err != nil {
 		return out, err
 	}
-	out.Present = present
 	// A part of a bucket is restored key by key, because pending writes must be applied without the log record.
 	if m.Deleted || m.Only.splitsBucket() {
-		got, err := v.undeletePacks(ctx, m, x, wanted)
-		out.add(got)
-		return out, err
-	}
-	got, err := v.mergePacks(ctx, m, x, wanted)
-	out.add(got)
-	if err == nil {
+		out, err = v.undeletePacks(ctx, guarded, x, wanted)
+	} else if out, err = v.mergePacks(ctx, guarded, x, wanted); err == nil {
 		err = v.recountExpired(ctx, x, m.Now, &out)
+	}
+	if out.Present += present; err == nil && len(out.Unmerged) > 0 {
+		err = v.rewriteUnmerged(ctx, m, x, &out)
 	}
 	return out, err
 }

@@ -70,6 +70,7 @@ func Examine(s State, now time.Time) []Finding {
 	e.checkTokens()
 	e.suggestReplicasOnly()
 	e.checkQuotas()
+	e.checkUniqueIndexes()
 	e.checkLinks()
 	Sort(e.found)
 	return append(e.found, Finding{Level: OK, Text: e.summarizeHealthy()})

@@ -133,6 +133,7 @@ const (
 	TokenExpires     Row = "token-expires"
 	Siblings         Row = "siblings"
 	Quota            Row = "quota"
+	UniqueIndex      Row = "unique-index"
 )
 
 // Rows lists all rows in the order of the runbook.
@@ -142,4 +143,5 @@ var Rows = []Row{
 	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases, LockedOut,
 	OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, DiskVolatile, CatchingUp, Quarantine,
 	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, RestorePoint, Standby, Link, TokenExpires, Siblings, Quota,
+	UniqueIndex,
 }

@@ -94,6 +94,8 @@ type BackupRecord struct {
 type RestoreOutcome struct {
 	Status RestoreStatus
 	Err    error // the cause, if the status is RestoreFailed
+	// NeedsHome is [schema.RestoreKey.NeedsHome], if the status is RestoreDeleted.
+	NeedsHome bool
 }
 
 // RestoreStatus says whether a record was restored, and if not, why.
@@ -368,7 +370,9 @@ func summarizeOutcomes(records []BackupRecord, outcomes []RestoreOutcome) schema
 		case RestorePresent:
 			out.Present++
 		case RestoreDeleted:
-			out.Deleted = append(out.Deleted, newRestoreKey(records[i].Key, nil))
+			key := newRestoreKey(records[i].Key, nil)
+			key.NeedsHome = f.NeedsHome
+			out.Deleted = append(out.Deleted, key)
 		case RestoreSuperseded:
 			out.Changed = append(out.Changed, newRestoreKey(records[i].Key, nil))
 		case RestoreExpired:

@@ -29,9 +29,12 @@ func makeQuery(l *coordinator.List) *coordinator.IndexQuery {
 // The replicas leave out all other keys before they count a page, so those can affect neither a cursor nor the length of a page. A
 // derived token must also stay within its own key group. Otherwise it could make every node search the entries of other users.
 func prepareQuery(x *httpd.Exchange, l *coordinator.List) error {
+	_, hasEnd, _ := parse.FindParam(x.Query, "end") // the caller has parsed the query
 	switch {
 	case l.Index.Name == "":
 		return httpd.BadRequest("equals and group need an index: add index=NAME")
+	case hasEnd && l.End == "":
+		return httpd.BadRequest("end is empty, so no value can be below it: omit end to set no upper bound")
 	case l.Siblings || l.Sweep != nil:
 		return httpd.BadRequest("a query of an index cannot use siblings or any_n: omit them")
 	}

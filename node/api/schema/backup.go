@@ -103,6 +103,9 @@ type RestoreKey struct {
 	Error  string `json:"error,omitempty"`
 	// Code is the error's code, if it has one. If it is "overloaded" or "not_ready", a retry may succeed.
 	Code kv.Code `json:"code,omitempty"`
+	// NeedsHome marks a record under "deleted" that was not deleted, but cannot be merged because its bucket has a unique index. Send it
+	// again with "undelete".
+	NeedsHome bool `json:"needs_home,omitempty"`
 }
 
 // BackupInfo describes a completed backup. The backup command sends it to the nodes.

@@ -177,6 +177,8 @@ type Machine struct {
 	Resources *Resources `json:"resources,omitempty"`
 	// Indexes names the secondary indexes that the node knows, each as BUCKET NAME.
 	Indexes []string `json:"indexes,omitempty"`
+	// Unverified lists, by bucket, the unique indexes that are not known to be free of duplicates.
+	Unverified map[string][]Index `json:"unverified_indexes,omitempty"`
 	// Quotas lists the buckets that have a quota.
 	Quotas []QuotaState `json:"quotas,omitempty"`
 	// Sync is how long recent writes typically took to sync to disk, or 0 before the first such write.

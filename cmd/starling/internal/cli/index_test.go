@@ -61,3 +61,36 @@ func TestUniqueIndexInCopiesAndRestores(t *testing.T) {
 	expectOutcome(t, fresh.try("put", "app~tag/{a}bob", ann), 1, refused)
 	fresh.run("backup", "restore", c.repository)
 }
+
+func TestPlainRestoreIntoUniqueIndex(t *testing.T) {
+	t.Parallel()
+	c, fresh := startBackupCluster(t, node.RepairOptions{}), startBackupCluster(t, node.RepairOptions{})
+	c.run("bucket", "set", "app~tag", "--home", "--policy=lww")
+	c.run("index", "create", "app~tag", "email", "--json=/email", "--unique")
+	for _, key := range []string{"{a}ann", "{b}", "{b}bob", "{b}erased", "{c}cid"} {
+		c.run("put", "app~tag/"+key, `{"email": "`+key+`"}`)
+	}
+	c.createBackup()
+	fresh.repository = c.repository
+	fresh.restore("--bucket=app~tag", "--prefix={a}") // creates the index
+	fresh.run("put", "app~tag/{b}erased", "{}")
+	fresh.run("delete", "app~tag/{b}erased")
+	fresh.run("put", "app~tag/{c}rival", `{"email": "{c}cid"}`)
+	if got := fresh.previewAndRestore("--bucket=app~tag", "--key={b}bob"); got.RestoreResult.Restored != 1 {
+		t.Errorf("one key: %+v", got)
+	}
+	expectOutcome(t, fresh.try("backup", "restore", c.repository), 1, "1 record was not restored: change the keys that hold")
+	fresh.run("delete", "app~tag/{c}rival")
+	fresh.restore()
+	if got := strings.Join(strings.Fields(fresh.run("list", "app~tag")), " "); got != "{a}ann {b} {b}bob {c}cid" {
+		t.Errorf("the bucket has %s", got)
+	}
+	expectOutcome(t, fresh.try("put", "app~tag/{b}twin", `{"email": "{b}bob"}`), 1, "unique index email forbids")
+
+	c.run("put", "app~tag/{a}ann", `{"email": "newer"}`)
+	c.createBackup()
+	expectOutcome(t, fresh.try("backup", "restore", c.repository), 1, "starling index drop")
+	fresh.run("index", "drop", "app~tag", "email")
+	fresh.restore()
+	expectOutcome(t, fresh.try("put", "app~tag/{a}twin", `{"email": "newer"}`), 1, "unique index email forbids")
+}

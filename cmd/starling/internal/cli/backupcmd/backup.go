@@ -441,6 +441,9 @@ func explainFailures(got repository.RestoreResult) error {
 		return nil
 	}
 	remedy := "run the same command again once the cluster is healthy"
+	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return client.CodeOf(f.Err) == kv.CodeTaken }) {
+		remedy = "change the keys that hold the same unique values, or drop the index with starling index drop, and run the same command again"
+	}
 	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return strings.Contains(f.Err.Error(), "--non-atomic") }) {
 		remedy = "run the same command with --non-atomic, if clients may see the listed keys partly written"
 	}

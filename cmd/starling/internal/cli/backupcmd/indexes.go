@@ -77,9 +77,9 @@ func selectIndexes(b schema.Bucket, unique bool) []schema.Index {
 	return slices.DeleteFunc(slices.Clone(b.Indexes), func(x schema.Index) bool { return x.Unique != unique })
 }
 
-// restoreUniqueIndexes completes the restore of the selected bucket, or of all if that is empty. It must follow the records, which the
-// nodes do not merge into a bucket with a unique index. In the backup's own cluster, an operator may have dropped an index on purpose,
-// so there only the created buckets get theirs.
+// restoreUniqueIndexes completes the restore of the selected bucket, or of all if that is empty. It follows the records, because a bucket
+// with a unique index takes them only as new writes, which is slower. In the backup's own cluster, an operator may have dropped an index
+// on purpose, so there only the created buckets get theirs.
 func (s *Cluster) restoreUniqueIndexes(ctx context.Context, selected string, created []string, notes io.Writer) (failed error) {
 	saved := parseBuckets(s.Manifest.Buckets)
 	maps.DeleteFunc(saved, func(name string, b schema.Bucket) bool {

@@ -124,7 +124,8 @@ func printIndexes(p *base.Page, all []client.IndexStatus) {
 		p.AddRow(s.Name, base.Printable(s.JSON), s.Type, scope, state, humanize.Comma(s.Skipped))
 	}
 	if slices.ContainsFunc(all, func(s client.IndexStatus) bool { return s.Skipped > 0 }) {
-		p.Linef("queries miss the skipped keys, whose values exceed the limits of an index or are unreadable: write them again")
+		p.Linef("queries miss the skipped keys, whose values exceed the limits of an index or are unreadable: " +
+			"find and shorten them as docs/reference/limits.md shows under Indexes")
 	}
 	if slices.ContainsFunc(all, isUnverified) {
 		p.Linef("an unverified index may have duplicates: repeat its starling index create to get the result")
