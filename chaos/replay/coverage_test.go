@@ -27,6 +27,8 @@ var exemptRoutes = map[string]string{
 	"GET /traces/":  "a trace holds no data",
 	"GET /export/":  "an export is not a snapshot",
 	"POST /import/": "an import is not atomic",
+	"POST /drop/":   "a delete by prefix is not atomic",
+	"PATCH /kv/":    "Redis has no merge patch, and TestConcurrentPatchesAllSucceed checks that none is lost",
 }
 
 func TestEveryCommandHasAGenerator(t *testing.T) {
