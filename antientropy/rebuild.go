@@ -250,7 +250,7 @@ func (r *rebuild) copyRuns(ctx context.Context, runs [][]bulkPart) error {
 	var running sync.WaitGroup
 	for _, parts := range runs {
 		running.Go(func() {
-			s := &partStream{rebuild: r, stream: r.copy.NewStream(), patience: r.Interval}
+			s := &partStream{rebuild: r, stream: r.copy.NewStream(), waitLeft: r.Interval}
 			var err error
 			for i := 0; i < len(parts) && err == nil; i++ {
 				err = s.copyPart(ctx, parts[i])
@@ -269,8 +269,8 @@ type partStream struct {
 	*rebuild
 
 	stream BulkStream
-	// patience is how much longer the stream waits for a source. A page renews it.
-	patience time.Duration
+	// waitLeft is how much longer the stream waits for a source. A page renews it.
+	waitLeft time.Duration
 	failed   map[kv.NodeID]time.Time // when each source last failed
 }
 
@@ -286,16 +286,16 @@ func (s *partStream) copyPart(ctx context.Context, p bulkPart) error {
 		case errors.Is(err, ErrNotStored):
 			return err
 		case err == nil && pulled.Next == kv.Key{}:
-			s.patience = s.Interval
+			s.waitLeft = s.Interval
 			return nil
 		case err == nil:
-			after, s.patience = pulled.Next, s.Interval
-		case s.patience <= 0:
+			after, s.waitLeft = pulled.Next, s.Interval
+		case s.waitLeft <= 0:
 			s.Log.Debug("left a partition out of the bulk copy", zap.Uint16("partition", p.partition), zap.Error(err))
 			return nil
 		default:
 			_ = deadline.Sleep(ctx, s.ShortInterval/4) // the loop checks ctx
-			s.patience -= s.Now().Sub(began)
+			s.waitLeft -= s.Now().Sub(began)
 		}
 	}
 }

@@ -232,7 +232,7 @@ func (s uniqueScene) requireIndex() {
 	}
 }
 
-// putValue gives the named keys one value, in one step.
+// putValue gives the named keys one value, atomically.
 func (s uniqueScene) putValue(node int, names ...string) error {
 	batch := atomicbatch.Batch{Options: coordinator.Options{Timeout: time.Second}}
 	for _, name := range names {

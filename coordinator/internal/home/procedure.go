@@ -305,7 +305,7 @@ func (sq *Sequencer) runBatch(ctx context.Context, pl quorum.Plan, first *queued
 	defer cancel()
 	all := []*queuedProcedure{first}
 	run := func(hr *homeRequest) error {
-		// A unique index judges a step by its end state, so one procedure of a batch could see another's duplicate.
+		// A unique index checks only the end state of a step, so one procedure of a batch could see another's duplicate.
 		if len(all) == 1 && len(b.EnforcedIndexes()) == 0 {
 			all = append(all, sq.homes.procedures.takeBatch(first, maxBatch-1)...)
 		}

@@ -101,7 +101,7 @@ func (s *search) searchGroups(ctx context.Context, node Node, d *index.Definitio
 }
 
 // commitLog makes the home of a key's group commit the group's log record. Every earlier step is then either complete, or outranked
-// for good. A read would not do:
+// permanently. A read is not enough:
 //
 //  1. Before the index is enforced, a home writes a duplicate into the log record, which reaches only its own disk.
 //  2. Another node becomes the home. The search reads a quorum through it, and finds no duplicate.
@@ -151,7 +151,7 @@ func findPairs(ctx context.Context, node Node, d *index.Definition, group string
 	return pairs, nil
 }
 
-// readHolders reports which of two keys have a value at one instant. A query is no snapshot, so it can show a value twice that has
+// readHolders reports which of two keys have a value at one instant. A query is not a snapshot, so it can show a value twice that has
 // only moved from one key to the other.
 func readHolders(ctx context.Context, node Node, d *index.Definition, v index.Value, a, b string) (holds [2]bool, err error) {
 	got, err := node.SendBatch(ctx, atomicbatch.Batch{Options: coordinator.Options{Timeout: callTimeout}, Requests: []atomicbatch.Request{

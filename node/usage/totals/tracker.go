@@ -278,7 +278,7 @@ func (t *Tracker) advanceLedgers() {
 
 // catchUp applies the log and continues the counts. It does not use the store if there is nothing to do.
 func (t *Tracker) catchUp() error {
-	if n := t.store.BulkLoads(); n != t.bulkLoads { // the old totals are no guide, so the count must begin with a sample
+	if n := t.store.BulkLoads(); n != t.bulkLoads { // the old totals are outdated, so the count must begin with a sample
 		t.bulkLoads = n
 		t.invalidateAll()
 		for _, b := range *t.accounts.Load() {
