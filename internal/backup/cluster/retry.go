@@ -43,6 +43,19 @@ func retry(ctx context.Context, attempt func() (attemptResult, error)) error {
 	}
 }
 
+// CallWithRetries calls fn until it returns nil or a permanent error, or until RetryWindow has passed. It passes the other errors
+// to onRetry. It is for callers that choose the nodes themselves.
+func CallWithRetries(ctx context.Context, onRetry func(error), fn func() error) error {
+	return retry(ctx, func() (attemptResult, error) {
+		err := fn()
+		if !IsRetryable(err) {
+			return finished, err
+		}
+		onRetry(err)
+		return stalled, err
+	})
+}
+
 // retryWithRefresh is like retry, but fetches the cluster state again between two attempts.
 func (s *router) retryWithRefresh(ctx context.Context, attempt func() (attemptResult, error)) error {
 	seen, isFirst := 0, true

@@ -39,11 +39,11 @@ func (s *Cluster) SetRestoreSource(m *backup.Manifest, deleted bool) {
 	s.Manifest, s.WithDeleted = m, deleted
 }
 
-// reportFirstRetry prints the first error that is retried. A node cannot tell a mistyped ~slot bucket from one
-// that it has yet to learn of, but the user can.
-func (s *Cluster) reportFirstRetry(env *base.Env) {
+// newRetryReporter returns a function that prints the first error that is retried. A node cannot tell a mistyped ~slot bucket from
+// one that it has yet to learn of, but the user can.
+func newRetryReporter(env *base.Env) func(error) {
 	var once sync.Once
-	s.OnRetry = func(err error) {
+	return func(err error) {
 		once.Do(func() {
 			base.Printf(env.Stderr, "retrying for up to %.0f minutes: %v\n", cluster.RetryWindow.Minutes(), base.StripErrorCode(err))
 		})

@@ -66,7 +66,7 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	nodes.reportFirstRetry(env)
+	nodes.OnRetry = newRetryReporter(env)
 	out := copyResult{From: c.From, To: c.To}
 	var unread base.UnreadNodes
 	defer unread.PrintNote(env)

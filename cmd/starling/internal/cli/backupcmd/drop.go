@@ -59,7 +59,7 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 	var err error
 	if d.Prefix != "" {
 		err = d.WithClient(ctx, func(cl *client.Client) (err error) {
-			out.KeysRemain, err = d.deleteAtClientPort(ctx, cl, record)
+			out.KeysRemain, err = d.deleteAtClientPort(ctx, env, cl, record)
 			return err
 		})
 	}
@@ -73,14 +73,22 @@ func (d Drop) Run(ctx context.Context, env *base.Env) (DropResult, error) {
 }
 
 // deleteAtClientPort deletes the keys with the prefix, and passes each page to record. It then checks whether any keys remain.
-func (d Drop) deleteAtClientPort(ctx context.Context, cl *client.Client, record func(schema.DropResult)) (keysRemain bool, err error) {
+func (d Drop) deleteAtClientPort(
+	ctx context.Context, env *base.Env, cl *client.Client, record func(schema.DropResult),
+) (keysRemain bool, err error) {
+	reportRetry := newRetryReporter(env)
 	for o, more := (client.PrefixDelete{QuorumOnly: d.QuorumOnly}), true; more; more = o.After != "" {
-		page, err := cl.DeletePrefixPage(ctx, d.Bucket, d.Prefix, o)
+		err := cluster.CallWithRetries(ctx, reportRetry, func() error {
+			page, err := cl.DeletePrefixPage(ctx, d.Bucket, d.Prefix, o)
+			if err == nil {
+				record(schema.DropResult{Deleted: page.Count, Unread: page.Unread})
+				o.After = page.Next
+			}
+			return err
+		})
 		if err != nil {
 			return false, err
 		}
-		record(schema.DropResult{Deleted: page.Count, Unread: page.Unread})
-		o.After = page.Next
 	}
 	for _, err := range cl.List(ctx, d.Bucket, client.List{Prefix: d.Prefix, Limit: 1}) {
 		if d.QuorumOnly && client.CodeOf(err) == kv.CodeQuorumUnreached { // a listing needs the nodes that the delete has done without
@@ -101,7 +109,7 @@ func (d Drop) deleteAtAdminPort(ctx context.Context, env *base.Env, record func(
 	if err != nil {
 		return false, err
 	}
-	nodes.reportFirstRetry(env)
+	nodes.OnRetry = newRetryReporter(env)
 	err = d.requestPages(ctx, nodes, false, func(page schema.DropResult) bool {
 		record(page)
 		return true
