@@ -117,6 +117,9 @@ func listRouteCases() []routeCase {
 			`POST /batch < {"atomic": true, "requests": [{"put": "$key", "value": "2"}, {"put": "$other", "value": "2"}]}`,
 			`POST /batch < {"atomic": true, "requests": [{"get": "$key"}, {"get": "$other"}]}`,
 		}},
+		{name: "patch", only: "homes", before: []string{"PUT /kv/$key < {}"}, requests: []string{`PATCH /kv/$key < {"a": 1}`}},
+		// Without homes, a delete by prefix waits for every replica that responds to pings, because any of them may have a key alone.
+		{name: "delete by prefix", only: "homes", before: old, requests: []string{"DELETE /kv/$bucket?prefix=$name"}},
 		{name: "old keys", before: old, requests: []string{list, list + "&include=metadata", list + "&include=values"}},
 		{name: "new keys", requests: []string{put, `POST /set/$other < {"add": ["a"]}`, list, list + "&include=values&order=desc"}},
 		// A watch follows all replicas, because it also reports the writes that have no quorum.
@@ -132,8 +135,8 @@ func TestRouteCasesAreComplete(t *testing.T) {
 	}
 	for _, route := range new(data.Service).Routes() {
 		for _, method := range route.Methods {
-			// HEAD has the handler of GET. A trace is meant to wait for the slow replicas of its request.
-			if method.Name == http.MethodHead || route.Path == "/traces/" {
+			// HEAD has the handler of GET. A trace is meant to wait for the slow replicas of its request. /drop/ is on the admin port.
+			if method.Name == http.MethodHead || route.Path == "/traces/" || route.Path == "/drop/" {
 				continue
 			}
 			start := method.Name + " " + route.Path

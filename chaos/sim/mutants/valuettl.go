@@ -12,7 +12,7 @@ func valueTTLBugs() []plantedBug {
 		search.plant("value TTL: a mutation follows the rule of release 0.8", endsAlone,
 			"coordinator/internal/write/mutator.go", "author.MarksTTL = rep.Request.isUpgraded", ""),
 		search.plant("value TTL: a value is marked beside release 0.8", "all releases read a record alike",
-			"coordinator/internal/write/request.go", "wr.pool.OldestRelease() >= release.V09", "true || wr.pool.OldestRelease() >= release.V09"),
+			"coordinator/internal/write/request.go", "), wr.pool.OldestRelease() >= release.V09", "), true"),
 		search.plant("value TTL: the values of release 0.8 end alone too", staysExpired,
 			rules, "&& r.Clock.Counter(valueTTLs) != 0 && !s.Stamp.Time().After(r.Clock.MarkerTime(valueTTLs))", ""),
 		search.plant("value TTL: increments outlive their value", staysExpired, rules, "(i == j || isPart)", "(i == j || isPart && false)"),
