@@ -45,8 +45,8 @@ type Config struct {
 	Suspects SuspectLeaves
 	Peers    Peers
 	Mover    Mover
-	// BeginBulkCopy starts a copy of about the given number of records, under the view with the given digest. If it is nil, or
-	// fewer than MinBulkRecords are missing, the node only merges.
+	// BeginBulkCopy starts a copy of about the given number of records, under the view with the given digest. If MinBulkRecords is
+	// zero, or fewer records are missing, the node only merges.
 	BeginBulkCopy  func(digest, records uint64) (BulkCopy, error)
 	MinBulkRecords uint64
 	// Budget paces the exchanges. If it is nil, they never pause.

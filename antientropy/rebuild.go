@@ -99,7 +99,7 @@ func divideParts(plan []bulkPart, total uint64, count int) (runs [][]bulkPart) {
 
 // rebuildOnce runs a bulk copy before the first catch-up under a view, if that pays. Only [Exchanger.Run] calls it.
 func (x *Exchanger) rebuildOnce(ctx context.Context, s *schedule) {
-	if x.BeginBulkCopy != nil && x.rebuildView != s.ownership.digest {
+	if x.MinBulkRecords > 0 && x.rebuildView != s.ownership.digest {
 		x.rebuildView, x.rebuildsLeft = s.ownership.digest, maxBulkAttempts
 	}
 	for x.rebuildsLeft > 0 && x.View().Digest() == x.rebuildView {

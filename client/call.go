@@ -42,7 +42,7 @@ func (c *Client) attemptCall(ctx context.Context, e *endpoint, req request) (r r
 		req.body = req.call.Body()
 	}
 	if r.res, r.err = c.tryEndpoint(ctx, e, &req); r.err != nil && req.call.OnFailure != nil {
-		isFromProxy := r.res.status >= http.StatusInternalServerError && !(r.res.isJSON() && hasErrorCode(r.res.body))
+		isFromProxy := r.res.status >= http.StatusInternalServerError && (!r.res.isJSON() || !hasErrorCode(r.res.body))
 		req.call.OnFailure(r.err, isFromProxy || (kvError(r.err) == nil && !isDialError(r.err)))
 	}
 	return r

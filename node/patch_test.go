@@ -117,8 +117,15 @@ func (u documentUser) checkPatchRefusals() {
 	u.expect("PUT "+key+`?overwrite=true {"a":"`+half+`"}`, "204 ")
 	u.expect("PATCH "+key+` {"b":"`+half+`"}`, errorReply(413, "too_large"))
 	for _, bad := range [][]string{
-		{" "}, {` "{}"`}, {` [{"op":"remove","path":"/a"}]`}, {"?ttl=1h {}"}, {"?overwrite=true {}"}, {"?sloppy=true {}"},
-		{" {}", "X-Starling-Meta-A", "b"}, {" {}", "Content-Encoding", "gzip"}, {" {}", "Content-Type", "application/json-patch+json"},
+		{" "},
+		{` "{}"`},
+		{` [{"op":"remove","path":"/a"}]`},
+		{"?ttl=1h {}"},
+		{"?overwrite=true {}"},
+		{"?sloppy=true {}"},
+		{" {}", "X-Starling-Meta-A", "b"},
+		{" {}", "Content-Encoding", "gzip"},
+		{" {}", "Content-Type", "application/json-patch+json"},
 	} {
 		u.expect("PATCH "+key+bad[0], errorReply(400, "bad_request"), bad[1:]...)
 	}
@@ -130,8 +137,16 @@ func (u documentUser) checkPatchKeepsExpiry(forever string) {
 		`POST /expire/BUCKET/KEY {"ttl":"never"}`
 	put := func(query string) string { return "PUT /kv/BUCKET/KEY?overwrite=true" + query + " {}" }
 	for i, steps := range [][]string{
-		{put("")}, {put(forever)}, {put("&ttl=5h")}, {put(""), expire}, {put("&ttl=5h"), persist}, {put("&ttl=5h"), addItem},
-		{addItem, put(""), expire}, {addItem, expire, put("&ttl=5h")}, {addItem, put("&ttl=5h"), persist}, {addItem, persist, put("&ttl=5h")},
+		{put("")},
+		{put(forever)},
+		{put("&ttl=5h")},
+		{put(""), expire},
+		{put("&ttl=5h"), persist},
+		{put("&ttl=5h"), addItem},
+		{addItem, put(""), expire},
+		{addItem, expire, put("&ttl=5h")},
+		{addItem, put("&ttl=5h"), persist},
+		{addItem, persist, put("&ttl=5h")},
 	} {
 		key := fmt.Sprint("expiring", i)
 		for _, line := range steps {
@@ -141,7 +156,9 @@ func (u documentUser) checkPatchKeepsExpiry(forever string) {
 		}
 		describe := func() string {
 			value := u.expect("GET /kv/BUCKET/"+key, "200 ").header.Get("X-Starling-Expires")
-			var whole struct{ Expires string }
+			var whole struct {
+				Expires string `json:"expires"`
+			}
 			_ = json.Unmarshal([]byte(u.expect("GET /expire/BUCKET/"+key, "200 ").body), &whole)
 			return fmt.Sprintf("value %q, key %q", value, whole.Expires)
 		}

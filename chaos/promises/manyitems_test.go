@@ -38,6 +38,7 @@ const largeItems, mediumItems, manyKeys = 400_000, 40_000, 20_000
 
 var bulkCounts = []int{1_000_000, 500_000, 250_000, 100_000, 48_000, 40_000, 30_000, 20_000, 10_000, 1000}
 
+//nolint:dupword // a command may name a key twice
 func listBulkRequests() (all []bulkRequest) {
 	add := func(served int, texts ...string) {
 		for _, text := range texts {
@@ -230,10 +231,11 @@ func TestManyItems(t *testing.T) {
 			checkGoalf(t, peak <= heapMiB*heapTolerance, "%s took %.0f MiB", name, peak)
 		})
 	}
-	measure("concurrent", func(t *testing.T) { r.sendConcurrently(t) })
+	measure("concurrent", r.sendConcurrently)
 	requests := listBulkRequests()
 	for _, request := range requests {
 		measure(request.text, func(t *testing.T) {
+			t.Helper()
 			count, reason := r.findServed(request.text)
 			t.Logf("served: %d %.100s", count, reason)
 			checkGoalf(t, count >= request.served, "%s is served with only %d: %s", request.text, count, reason)

@@ -90,7 +90,7 @@ func TestQueryMergesReplicas(t *testing.T) {
 	playQueryScene(t, func(s queryScene) {
 		s.createIndex()
 		s.w.wait(time.Second)
-		first, second := addDocument(kv.Record{}, 1, "a"), addDocument(kv.Record{}, 2, "a")
+		first := addDocument(kv.Record{}, 1, "a")
 		for _, name := range []string{"stale1", "stale2"} { // these fill a's first reply
 			s.storeRecord(name, first, s.a)
 			s.storeRecord(name, replaceDocument(first, 2, "c"), s.b)
@@ -98,7 +98,7 @@ func TestQueryMergesReplicas(t *testing.T) {
 		s.storeRecord("only-a", addDocument(kv.Record{}, 1, "b"), s.a)
 		s.storeRecord("only-b", addDocument(kv.Record{}, 1, "d"), s.b)
 		// Both propose the value e, but each knows that the other's sibling was replaced.
-		first, second = addDocument(kv.Record{}, 1, "e"), addDocument(kv.Record{}, 2, "e")
+		first, second := addDocument(kv.Record{}, 1, "e"), addDocument(kv.Record{}, 2, "e")
 		s.storeRecord("crossed", first.Merge(replaceDocument(second, 3, "f")), s.a)
 		s.storeRecord("crossed", second.Merge(replaceDocument(first, 4, "g")), s.b)
 		s.storeRecord("siblings", addDocument(addDocument(kv.Record{}, 1, "h"), 2, "i"), s.a, s.b)
@@ -147,6 +147,7 @@ func TestQueryAwaitsBuild(t *testing.T) {
 // In a linearizable bucket that is one group, a write is acknowledged while it is only in the group's log.
 func TestQueryShowsPendingWrites(t *testing.T) {
 	directPlan(t, plan.Plan{Nodes: 3}, func(t *testing.T, w *world, d director) {
+		t.Helper()
 		definition := sceneIndex
 		definition.Bucket += kv.GroupAll
 		d.runStep("create the index", func(ctx context.Context) error {

@@ -144,7 +144,8 @@ func (s *rebuildScene) write(k int, value string) {
 	key := s.w.key(k)
 	s.values[key] = value
 	s.runStep("write "+key.Name, func(ctx context.Context) error {
-		_, err := s.writer.process.Coordinator().Put(ctx, coordinator.Put{Key: key, Value: []byte(value), Tombstone: value == "", Overwrite: true})
+		put := coordinator.Put{Key: key, Value: []byte(value), Tombstone: value == "", Overwrite: true}
+		_, err := s.writer.process.Coordinator().Put(ctx, put)
 		return err
 	})
 }
@@ -245,12 +246,14 @@ func (s *rebuildScene) putBucket(name string, p bucket.Properties) {
 // TestRebuildSurvivesEveryEvent searches all events in all phases of a bulk copy.
 func TestRebuildSurvivesEveryEvent(t *testing.T) {
 	type step struct {
-		phase bulkPhase
 		rebuildEvent
+
+		phase bulkPhase
 	}
-	var steps []step
-	for _, e := range listRebuildEvents() {
-		steps = append(steps, step{whileCopying, e}, step{beforeSwitch, e}, step{afterSwitch, e})
+	events := listRebuildEvents()
+	steps := make([]step, 0, 3*len(events))
+	for _, e := range events {
+		steps = append(steps, step{e, whileCopying}, step{e, beforeSwitch}, step{e, afterSwitch})
 	}
 	scripts := slices.Collect(slices.Chunk(steps, 1))
 	for i := 0; i < len(steps)*len(steps) && *rebuildPairsFlag; i++ {
@@ -260,11 +263,11 @@ func TestRebuildSurvivesEveryEvent(t *testing.T) {
 	}
 	for _, joins := range []bool{false, true} {
 		for _, script := range scripts {
-			name := fmt.Sprint("joins=", joins)
+			name := fmt.Append(nil, "joins=", joins)
 			for _, x := range script {
-				name += fmt.Sprintf("/%s in %d", x.name, x.phase)
+				name = fmt.Appendf(name, "/%s in %d", x.name, x.phase)
 			}
-			t.Run(name, func(t *testing.T) {
+			t.Run(string(name), func(t *testing.T) {
 				playRebuild(t, joins, func(s *rebuildScene) {
 					for _, x := range script {
 						s.advanceTo(max(x.phase, bulkPhase(s.gate.limit.Load())))
@@ -300,7 +303,10 @@ func TestChangedLayoutDiscardsTheBulkCopy(t *testing.T) {
 		s.w.addNodes(1)
 		s.runUntil("the new node has started", s.w.machines[4].isInSync)
 		s.requestChange(s.writer, rebalance.KindJoin, s.w.machines[4])
-		s.changeThird("")
+		for k := range 3 { // with many more records, a second copy would not pay
+			s.write(k, "")
+		}
+		s.w.wait(time.Second)
 		if s.checkEnd(); s.gate.loads.Load() != 2 || s.gate.switches.Load() != 1 {
 			t.Errorf("%d of %d copies have succeeded, but the second of two must", s.gate.switches.Load(), s.gate.loads.Load())
 		}

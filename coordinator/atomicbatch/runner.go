@@ -134,8 +134,7 @@ func (c *commit) writeKeys(ctx context.Context, b *receivedBatch) (reply []byte,
 		if err != nil {
 			return nil, err
 		}
-		isIncomplete := r.deletesKey() && slices.ContainsFunc(state.Kinds, isCollection)
-		if isIncomplete || r.Condition.DescribeFailure(got.ETag, len(got.Values) > 0) != "" {
+		if r.failsOn(&got, &state) {
 			failed = append(failed, i)
 		}
 		if r.Verb == Check || v.refusal != patchAllowed {
@@ -158,6 +157,12 @@ func (c *commit) writeKeys(ctx context.Context, b *receivedBatch) (reply []byte,
 		}
 	}
 	return v.encode(slices.ContainsFunc(b.requests, isPatch)), nil
+}
+
+// failsOn reports whether a key fails the request's condition, or has items that its delete would leave behind.
+func (r *Request) failsOn(got *coordinator.GetResult, state *coordinator.KeyState) bool {
+	isIncomplete := r.deletesKey() && slices.ContainsFunc(state.Kinds, isCollection)
+	return isIncomplete || r.Condition.DescribeFailure(got.ETag, len(got.Values) > 0) != ""
 }
 
 func countBytes(values []coordinator.Value) (n int) {

@@ -115,8 +115,12 @@ func TestPositionsSortByValueAndName(t *testing.T) {
 
 func TestGroupOf(t *testing.T) {
 	for _, c := range []struct{ bucket, name, want string }{
-		{"b~tag", "x/{acme}/{other}", "acme"}, {"b~tag", "acme", "none"}, {"b~tag", "{}/1", "none"},
-		{"b~slot", "{acme}/1", "acme"}, {"b~slot", "acme", "acme"}, {"b~one", "{acme}/1", ""},
+		{"b~tag", "x/{acme}/{other}", "acme"},
+		{"b~tag", "acme", "none"},
+		{"b~tag", "{}/1", "none"},
+		{"b~slot", "{acme}/1", "acme"},
+		{"b~slot", "acme", "acme"},
+		{"b~one", "{acme}/1", ""},
 	} {
 		group, ok := (&Definition{Bucket: c.bucket, PerGroup: true}).GroupOf(c.name)
 		if !ok {

@@ -96,14 +96,10 @@ func (c *Core) initRepairs() {
 	})
 	c.initAnnouncer()
 	r.repairLog = repairlog.New(c.id, c.NodeName)
-	var beginBulkCopy func(digest, records uint64) (antientropy.BulkCopy, error)
-	if o.MinBulkRecords > 0 {
-		beginBulkCopy = c.beginBulkCopy
-	}
 	r.exchanger = antientropy.New(antientropy.Config{
 		Self: c.id, View: c.pendingLayouts.AntiEntropyView, Node: adapter, Suspects: suspectLeaves{c},
 		Peers: c.client, Mover: c.client, FindCovered: c.store.FindCoveredLeaves,
-		BeginBulkCopy: beginBulkCopy, MinBulkRecords: o.MinBulkRecords,
+		BeginBulkCopy: c.beginBulkCopy, MinBulkRecords: o.MinBulkRecords,
 		Budget: c.world.Budget, Replaying: c.isReplayingHints, Now: time.Now, Random: c.world.Random,
 		Log: log.Named("antientropy"), RepairLog: r.repairLog, IsRestart: c.store.Starts() > 1,
 		Interval: o.Exchange, RecheckDelay: o.SecondLook, ScrubPeriod: o.Scrub, Suspended: c.opts.IsAntiEntropyOff,

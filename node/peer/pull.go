@@ -387,7 +387,9 @@ type PartitionPage struct {
 
 // FetchPartitionPage fetches the records of a partition that this node owns, behind the key after. The other node first raises its
 // reap number to the given one. It skips its damaged records.
-func (c *Client) FetchPartitionPage(ctx context.Context, from kv.NodeID, partition uint16, after kv.Key, reap uint64) (PartitionPage, error) {
+func (c *Client) FetchPartitionPage(
+	ctx context.Context, from kv.NodeID, partition uint16, after kv.Key, reap uint64,
+) (PartitionPage, error) {
 	p, got := &pull{Client: c, from: from}, page{req: PullRequest{Partition: partition, After: after}}
 	for leaf := range merkle.Leaves {
 		if after == (kv.Key{}) || leaf >= int(after.Leaf()) {

@@ -174,7 +174,10 @@ func describeEntries(t *testing.T, e engine.Engine) map[string]string {
 	return found
 }
 
-func (r *bulkRig) checkEqual(s *storage.Store, e engine.Engine, keyCount int) {
+// checkedKeys is the number of keys that checkEqual reads.
+const checkedKeys = 4000
+
+func (r *bulkRig) checkEqual(s *storage.Store, e engine.Engine) {
 	r.t.Helper()
 	got, want := describeEntries(r.t, e), describeEntries(r.t, r.modelEngine)
 	if !maps.Equal(got, want) {
@@ -189,7 +192,7 @@ func (r *bulkRig) checkEqual(s *storage.Store, e engine.Engine, keyCount int) {
 			r.t.Errorf("the tree of partition %d differs", p)
 		}
 	}
-	for i := range keyCount { // these reads pass the Bloom filters and the cache
+	for i := range checkedKeys { // these reads pass the Bloom filters and the cache
 		at := bulkSlot(i)
 		if record := mustGet(r.t, s, at); record.Hash() != mustGet(r.t, r.model, at).Hash() {
 			r.t.Fatalf("%v differs", at.Key)
@@ -222,7 +225,7 @@ func (r *bulkRig) finishUnderWrites(l *storage.BulkLoad, keyCount int) {
 }
 
 func TestBulkLoadEqualsOrdinaryWrites(t *testing.T) {
-	const loaded, all = 3000, 4000
+	const loaded, all = 3000, checkedKeys
 	disk := memory.New()
 	o := options(1)
 	o.Cache, o.JournalLen = new(memory.Cache), 16
@@ -243,12 +246,12 @@ func TestBulkLoadEqualsOrdinaryWrites(t *testing.T) {
 		t.Error("the quota totals would miss the loaded records")
 	}
 	r.writeLive(200, all)
-	r.checkEqual(r.store, r.engine, all)
+	r.checkEqual(r.store, r.engine)
 
 	mustSubmit(t, r.store, bulkSlot(0), true, noChange)
 	disk.Crash(memory.LoseAll)
 	reopened := disk.Open()
-	r.checkEqual(openOn(t, reopened, options(5)), reopened, all)
+	r.checkEqual(openOn(t, reopened, options(5)), reopened)
 }
 
 func openBadgerIn(t *testing.T, path string) engine.Engine {
@@ -277,7 +280,7 @@ func copyDir(t *testing.T, path string) string {
 }
 
 func TestBulkLoadOnDisk(t *testing.T) {
-	const loaded, all = 3000, 4000
+	const loaded, all = 3000, checkedKeys
 	path := t.TempDir()
 	r := newBulkRig(t, openBadgerIn(t, path), options(1))
 	r.writeLive(300, all)
@@ -295,11 +298,11 @@ func TestBulkLoadOnDisk(t *testing.T) {
 
 	r.finishUnderWrites(l, all)
 	r.writeLive(50, all)
-	states := []string{copyDir(t, path)} // with both engines
+	states := append(make([]string, 0, 3), copyDir(t, path)) // with both engines
 	if err := errors.Join(l.Close(), r.store.CheckPresence()); err != nil {
 		t.Fatal(err)
 	}
-	r.checkEqual(r.store, r.engine, all)
+	r.checkEqual(r.store, r.engine)
 	for _, pattern := range []string{"engine.2/DICTIONARY-*", "engine.2/blobs/*"} {
 		if found, _ := filepath.Glob(filepath.Join(path, pattern)); len(found) == 0 {
 			t.Errorf("no file matches %s", pattern)
@@ -319,7 +322,7 @@ func TestBulkLoadOnDisk(t *testing.T) {
 	for _, state := range append(states, copyDir(t, path)) {
 		e := openBadgerIn(t, state)
 		s := openOn(t, e, options(5))
-		if r.checkEqual(s, e, all); s.Stats().Rebuilt != 0 {
+		if r.checkEqual(s, e); s.Stats().Rebuilt != 0 {
 			t.Error("the start had to rebuild Merkle leaves")
 		}
 		if _, err := os.Stat(filepath.Join(state, "engine.2")); s.Close() != nil || err == nil {
@@ -334,7 +337,7 @@ func TestBulkLoadIsReportedToWatchers(t *testing.T) {
 		t.Fatal(err)
 	}
 	l, err := r.load(40)
-	_, _, _, watchErr := r.store.Changes(t.Context(), "bucket", 0)
+	_, _, _, watchErr := r.store.Changes(t.Context(), "bucket", 0) //nolint:dogsled // the call only starts the feed
 	r.writeLive(100, 400)
 	since, floor := r.store.Sequence(), r.store.Floor()
 	if err := errors.Join(err, watchErr, l.Finish(func() error { return nil })); err != nil {

@@ -80,7 +80,7 @@ func measureRefillLatency(ctx context.Context, c *cluster) ([]figure, error) {
 	before := c.countRefilled(ctx, c.size-1)
 	result, err := runLoad(ctx, load)
 	return []figure{
-		{"p99 ms", result.Latency.P99, lower},
+		{p99Figure, result.Latency.P99, lower},
 		countFailures(result.Failed()),
 		{"share copied meanwhile", (c.countRefilled(ctx, c.size-1) - before) / float64(c.values), unchecked},
 	}, err

@@ -39,6 +39,8 @@ var rows = []row{
 	{"refill under load", 3, measureRefillLatency},
 }
 
+const p99Figure = "p99 ms"
+
 func listRows() string {
 	names := make([]string, len(rows))
 	for i, r := range rows {
@@ -89,7 +91,7 @@ func measureCold(ctx context.Context, c *cluster, r request) ([]figure, error) {
 	return []figure{
 		{"requests per second", result.Throughput, higher},
 		countFailures(result.Failed()),
-		{"p99 ms", result.Latency.P99, unchecked},
+		{p99Figure, result.Latency.P99, unchecked},
 		{"KB read per request", (float64(c.countIO().ReadBytes) - before) / float64(max(result.Done, 1)) / 1000, unchecked},
 		{"CPU us per request", result.CPU.Per100k * 10, unchecked},
 	}, nil
@@ -143,7 +145,7 @@ func measureCompactions(ctx context.Context, c *cluster) ([]figure, error) {
 		}
 	}
 	return []figure{
-		{"p99 ms", result.Latency.P99, lower},
+		{p99Figure, result.Latency.P99, lower},
 		{"p99 ms of the worst second", bench.WorstP99(result.Timeline), unchecked},
 		{"MB of old tables compacted", float64(compacted) / 1e6, unchecked},
 		countFailures(result.Failed() + result.Unsent),

@@ -139,13 +139,13 @@ func (s *uniqueSearch) findRecord(r kv.Record) uint8 {
 
 // describeRecord leaves out the versions of a record, so that the search visits equivalent states once.
 func describeRecord(r kv.Record) string {
-	text := fmt.Sprint(r.LatestStamp() >= chooseTime(true), r.End())
+	text := fmt.Append(nil, r.LatestStamp() >= chooseTime(true), r.End())
 	for _, v := range r.Live {
-		if text += fmt.Sprint(v.Value.Kind, v.Value.Expires); v.Value.Kind == kv.KindValue {
-			text += string(v.Value.Inline)
+		if text = fmt.Append(text, v.Value.Kind, v.Value.Expires); v.Value.Kind == kv.KindValue {
+			text = append(text, v.Value.Inline...)
 		}
 	}
-	return text
+	return string(text)
 }
 
 func (s *uniqueSearch) listValues(record uint8, isLate bool) []kv.Version {

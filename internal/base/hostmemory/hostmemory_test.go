@@ -23,7 +23,7 @@ func TestReadHigh(t *testing.T) {
 		proc, mount := t.TempDir(), t.TempDir()
 		files := map[string]string{
 			filepath.Join(proc, "7", "cgroup"):    "4:cpu:/system/other\n0::" + c.group + "\n",
-			filepath.Join(proc, "7", "mountinfo"): fmt.Sprintf("35 24 0:30 %s %s rw shared:9 - cgroup2 cgroup2 rw\n", c.mountRoot, mount),
+			filepath.Join(proc, "7", "mountinfo"): fmt.Sprintf("35 24 0:30 %s %s rw shared:9 - cgroup2 none rw\n", c.mountRoot, mount),
 		}
 		for dir, text := range c.files {
 			files[filepath.Join(mount, dir, "memory.high")] = text

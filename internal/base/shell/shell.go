@@ -13,14 +13,14 @@ import (
 // If an argument would be taken for a flag, all arguments move to the end, after "--".
 func Command(format string, args ...string) string {
 	name, flags, _ := strings.Cut(format, " %s")
-	words := ""
+	var words strings.Builder
 	for _, arg := range args {
-		words += " " + Quote(arg)
+		words.WriteString(" " + Quote(arg))
 	}
 	if slices.ContainsFunc(args, func(arg string) bool { return strings.HasPrefix(arg, "-") }) {
-		return name + flags + " --" + words
+		return name + flags + " --" + words.String()
 	}
-	return name + words + flags
+	return name + words.String() + flags
 }
 
 // Flag returns a flag with its quoted value, such as --bucket carts. A value that would be taken for a flag is joined with "=".

@@ -28,11 +28,16 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Node is this node's access to the cluster.
-type Node interface {
+// Membership is what this node knows about the members.
+type Membership interface {
 	ID() kv.NodeID
 	View() ring.View
 	Alive(id kv.NodeID) bool
+}
+
+// Node is this node's access to the cluster.
+type Node interface {
+	Membership
 	Buckets() bucket.Table
 	// AdvanceIndex stores a later stage of an index, and sends it to the other nodes.
 	AdvanceIndex(ctx context.Context, d index.Definition, to index.Stage) error

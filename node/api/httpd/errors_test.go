@@ -48,7 +48,7 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 		never, "A browser sent the request for an [untrusted web page](../http.md#browsers-and-cors).",
 		"No. Allow the page's origin or host name.",
 	},
-	"not_found":          {rarely, "The key, item or bucket does not exist.", "No."},
+	"not_found":          {rarely, "The key, item, bucket or index does not exist.", "No."},
 	"no_route":           {never, "This port has no such route.", "No. Check the path, the port and the node's version."},
 	"method_not_allowed": {never, "The route does not support the method.", "No. The `Allow` header lists the supported methods."},
 	"too_slow":           {never, "The request did not arrive within the [time limits](limits.md#http-requests).", "Yes, without pauses."},

@@ -47,27 +47,36 @@ func (r *BatchRequest) ParseOperation() (name string, key kv.Key, err error) {
 			name, path, count = op.name, op.path, count+1
 		}
 	}
-	switch {
+	switch valueErr := r.checkValue(); {
 	case count != 1:
 		err = badRequest(`each request must have exactly one of "get", "put", "patch", "delete" and "check", with a key such as "carts/ann"`)
 	case !r.IsWrite() && (r.Overwrite || r.WriteID != ""):
 		err = badRequest(fmt.Sprintf(`"overwrite" and "write_id" do not apply to %q: remove them`, name))
-	case r.Put != "" && r.Value == nil:
-		err = badRequest(`a "put" needs a "value": send "" for an empty one`)
-	case r.Patch != "" && r.Value == nil:
-		err = badRequest(`a "patch" needs a "value": send the JSON merge patch as a string`)
-	case r.Patch != "" && (r.describesValue() || r.Overwrite):
-		err = badRequest(`a "patch" keeps the value's attributes: remove "ttl", "content_type", "content_encoding", "meta" and "overwrite"`)
-	case r.Patch == "" && r.Create:
-		err = badRequest(`"create" applies only to "patch": remove it`)
-	case r.Put == "" && r.Patch == "" && (r.Value != nil || r.describesValue()):
-		err = badRequest(`"value", "ttl", "content_type", "content_encoding" and "meta" apply only to "put": remove them`)
+	case valueErr != nil:
+		err = valueErr
 	case isEmptyText(r.IfMatch), isEmptyText(r.IfNoneMatch):
 		err = badRequest(`"if_match" or "if_none_match" is empty: send an ETag or "*", or remove the field`)
 	default:
 		key, err = Key([]byte(path))
 	}
 	return name, key, err
+}
+
+// checkValue refuses a value, or an attribute of one, that is missing or does not fit the operation.
+func (r *BatchRequest) checkValue() error {
+	switch {
+	case r.Put != "" && r.Value == nil:
+		return badRequest(`a "put" needs a "value": send "" for an empty one`)
+	case r.Patch != "" && r.Value == nil:
+		return badRequest(`a "patch" needs a "value": send the JSON merge patch as a string`)
+	case r.Patch != "" && (r.describesValue() || r.Overwrite):
+		return badRequest(`a "patch" keeps the value's attributes: remove "ttl", "content_type", "content_encoding", "meta" and "overwrite"`)
+	case r.Patch == "" && r.Create:
+		return badRequest(`"create" applies only to "patch": remove it`)
+	case r.Put == "" && r.Patch == "" && (r.Value != nil || r.describesValue()):
+		return badRequest(`"value", "ttl", "content_type", "content_encoding" and "meta" apply only to "put": remove them`)
+	}
+	return nil
 }
 
 // IsWrite reports whether the request is a put, a patch or a delete.

@@ -126,9 +126,11 @@ func (r *replaceable) Close() error {
 func (r *replaceable) Commit(b *engine.Batch, sync bool) error {
 	return r.current.Load().Commit(b, sync)
 }
+
 func (r *replaceable) View(prefix []byte, fn func([]byte) bool) { r.current.Load().View(prefix, fn) }
 
-func (r *replaceable) CheckPresence() error          { return r.runCurrent((*instance).CheckPresence) }
+func (r *replaceable) CheckPresence() error { return r.runCurrent((*instance).CheckPresence) }
+
 func (r *replaceable) PrepareRestart() error         { return r.runCurrent((*instance).PrepareRestart) }
 func (r *replaceable) MaxBatch() int                 { return r.current.Load().MaxBatch() }
 func (r *replaceable) Size() uint64                  { return r.current.Load().Size() }

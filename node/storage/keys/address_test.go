@@ -15,7 +15,7 @@ import (
 
 var allSpaces = []Space{
 	SpaceRecord, SpaceHint, SpaceMissed, SpaceValue, SpaceHintValue,
-	SpacePart, SpaceJournal, SpacePage, SpaceMeta, SpaceStore, SpaceIndex, SpaceItems, SpaceScore,
+	SpacePart, SpaceJournal, SpacePage, SpaceMeta, SpaceStore, SpaceIndex, SpaceItems, SpaceScore, SpaceBuild,
 }
 
 // addresses generates random addresses in the given key spaces. Each field has few possible values, so that
@@ -47,7 +47,8 @@ func addresses(spaces ...Space) *rapid.Generator[Address] {
 			a.Piece = uint16(number("chunk", 3))
 		case SpacePart:
 			a.ID, a.Piece = uint64(number("id", 2)), uint16(number("part", 3))
-		case SpaceJournal:
+		case SpaceSecondary: // the rest of its keys has its own tests
+		case SpaceJournal, SpaceBuild:
 			a.ID = uint64(number("number", 2))
 		case SpacePage:
 			a.Slot.Partition, a.NMax = uint16(number("partition", 2)), uint8(number("n", 2))

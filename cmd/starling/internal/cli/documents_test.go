@@ -111,7 +111,7 @@ func TestListByIndex(t *testing.T) {
 		"seen --group=a --reverse":           "{a}2 {a}3 {a}1",
 		"seen --group=a --start=-5 --end=10": "{a}1 {a}3",
 	} {
-		for _, limit := range []string{"0", "1"} {
+		for _, limit := range []string{"100", "1"} {
 			if got := listInPages(t, c.try, "app~tag --limit="+limit+" --index="+args); fmt.Sprint(got) != "["+want+"]" {
 				t.Errorf("--index=%s --limit=%s: got %v, want %s", args, limit, got, want)
 			}

@@ -23,7 +23,7 @@ import (
 
 // TestStoredDataIsMovable fills buckets with keys at every limit. Whatever the cluster has accepted must come out of an import of its
 // export, a copy, a rewind and an undelete unchanged. The nodes have n=1, so that they forward half of the writes.
-func TestStoredDataIsMovable(t *testing.T) {
+func TestStoredDataIsMovable(t *testing.T) { //nolint:tparallel // the subtests share the cluster's testing.T
 	t.Parallel()
 	sizes := []int{256 << 10}
 	if trials.All() {
@@ -159,17 +159,28 @@ func (f limitFiller) fillOverRedis() {
 		data, accepted := drawData(size), 0
 		for _, command := range [][]any{
 			{"SET", "string", data},
-			{"APPEND", "appended", data}, {"APPEND", "appended", "a"},
+			{"APPEND", "appended", data},
+			{"APPEND", "appended", "a"},
 			{"SETBIT", "bits", 8*size - 1, 1},
-			{"INCRBY", "counter", 1<<59 - 1}, {"INCRBYFLOAT", "float", "1e300"},
+			{"INCRBY", "counter", 1<<59 - 1},
+			{"INCRBYFLOAT", "float", "1e300"},
 			{"SET", "distant", "v", "PXAT", math.MaxInt64 / 2},
-			{"SADD", "set", ""}, {"SADD", "set", data},
-			{"HSET", "hash", "", data}, {"HSET", "names", data, ""}, {"HINCRBY", "hash", "n", 1 << 58},
-			{"ZADD", "zset", "-inf", "", "+inf", "a", "5e-324", "b"}, {"ZADD", "zset", 1, data},
-			{"RPUSH", "list", "", "a", "b", "c", "d", "e"}, {"RPUSH", "list", data}, {"PEXPIREAT", "list", math.MaxInt64 / 2},
-			{"XADD", "stream", "1-1", "", data}, {"XADD", "stream", "18446744073709551615-18446744073709551615", "a", ""},
-			{"XGROUP", "CREATE", "stream", "", "0"}, {"XREADGROUP", "GROUP", "", "", "STREAMS", "stream", ">"},
-			{"XGROUP", "CREATE", "stream", data, "0"}, {"XGROUP", "CREATECONSUMER", "stream", "", data},
+			{"SADD", "set", ""},
+			{"SADD", "set", data},
+			{"HSET", "hash", "", data},
+			{"HSET", "names", data, ""},
+			{"HINCRBY", "hash", "n", 1 << 58},
+			{"ZADD", "zset", "-inf", "", "+inf", "a", "5e-324", "b"},
+			{"ZADD", "zset", 1, data},
+			{"RPUSH", "list", "", "a", "b", "c", "d", "e"},
+			{"RPUSH", "list", data},
+			{"PEXPIREAT", "list", math.MaxInt64 / 2},
+			{"XADD", "stream", "1-1", "", data},
+			{"XADD", "stream", "18446744073709551615-18446744073709551615", "a", ""},
+			{"XGROUP", "CREATE", "stream", "", "0"},
+			{"XREADGROUP", "GROUP", "", "", "STREAMS", "stream", ">"},
+			{"XGROUP", "CREATE", "stream", data, "0"},
+			{"XGROUP", "CREATECONSUMER", "stream", "", data},
 			{"XADD", "emptied", "MAXLEN", 0, "1-1", "a", "b"},
 			{"PFADD", "estimate", "a"},
 		} {

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"strconv"
 	"testing"
 
 	"github.com/starling-kv/starling/node/storage/internal/extsort"
@@ -30,7 +31,7 @@ func TestMergeSortsAnyNumberOfRuns(t *testing.T) {
 	for _, c := range []struct{ entries, runBytes int }{{0, 100}, {1, 100}, {1000, 1 << 20}, {129, 1}, {3000, 100}} {
 		s, next := fillSorter(t, c.entries, c.runBytes), 0
 		err := s.Merge(func() error { return nil }, func(key, value []byte) error {
-			if string(key) != fmt.Sprintf("%06d", next) || string(value) != fmt.Sprint(next) {
+			if string(key) != fmt.Sprintf("%06d", next) || string(value) != strconv.Itoa(next) {
 				return fmt.Errorf("entry %d is %s=%s", next, key, value)
 			}
 			next++

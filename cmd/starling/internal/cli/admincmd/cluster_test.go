@@ -82,8 +82,11 @@ func TestChangeShowsRateAndTime(t *testing.T) {
 
 func TestSpareIsOfferedAsReplacement(t *testing.T) {
 	nodes := []schema.Node{
-		{Name: "n1", Member: true, Alive: true}, {Name: "n2", Member: true, Alive: true}, {Name: "n3", Member: true, Alive: true},
-		{Name: "n4", Member: true, Zone: "east"}, {Name: "n5", Member: true, Zone: "west"},
+		{Name: "n1", Member: true, Alive: true},
+		{Name: "n2", Member: true, Alive: true},
+		{Name: "n3", Member: true, Alive: true},
+		{Name: "n4", Member: true, Zone: "east"},
+		{Name: "n5", Member: true, Zone: "west"},
 	}
 	for want, others := range map[string][]schema.Node{
 		"remove n4, remove n5":                     {{Name: "n7"}},

@@ -28,8 +28,8 @@ of the document, objects are merged, and null removes a field. The key keeps its
 
 Examples:
   starling bucket set profiles --home
-  starling patch profiles/ann '{"name": "Ann", "plan": "free"}' --create
-  starling patch profiles/ann '{"plan": null}' -o json`
+  starling patch profiles/ann '{"name":"Ann","plan":"free"}' --create
+  starling patch profiles/ann '{"plan":null}' -o json`
 }
 
 // PatchResult is the JSON output of patch.
