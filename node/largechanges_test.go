@@ -47,7 +47,8 @@ func sendOverHTTP(n *Node, bucketName string) changeSender {
 			delete(header, "X-Starling-Attempt")
 			res = doRequest(t, http.MethodPost, url, header, strings.NewReader(string(body)))
 		}
-		isRefused := res.status == http.StatusRequestEntityTooLarge && strings.Contains(res.body, "not_applied")
+		isRetry := header["X-Starling-Attempt"] == "" // a node cannot know what became of the stalled attempt
+		isRefused := res.status == http.StatusRequestEntityTooLarge && (isRetry || strings.Contains(res.body, "not_applied"))
 		if res.status != http.StatusOK && !isRefused {
 			t.Fatalf("%d items: %d %.300s, want 200 or 413", count, res.status, res.body)
 		}
