@@ -184,7 +184,7 @@ func (r *queryRun) callNode(request func(context.Context, *process) error, finis
 }
 
 func createIndex(ctx context.Context, p *process, d index.Definition) error {
-	_, err := p.BucketAdmin().(admin.Indexes).CreateIndex(ctx, d) //nolint:errcheck // a panic fails the test
+	_, err := p.BucketAdmin().(admin.Indexes).CreateIndex(ctx, d) //nolint:errcheck,forcetypeassert // a panic fails the test
 	return err
 }
 

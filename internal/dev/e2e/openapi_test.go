@@ -133,6 +133,8 @@ func (c *apiChecker) sendBucketRequests() {
 	const create = `{"atomic": true, "requests": [{"put": "copy/new", "value": "v", "meta": {"a": "b"}, "if_none_match": "*"}]}`
 	c.send(200, "POST /batch", create, newWriteIDHeader())
 	c.send(412, "POST /batch", create)
+	c.send(404, "PATCH /kv/copy/document", `{"a": 1}`)
+	c.send(200, "PATCH /kv/copy/document?create=true", `{"a": 1}`, "Content-Type: application/merge-patch+json", newWriteIDHeader())
 	c.send(200, "POST /copy/copy?from=carts", "")
 	c.send(409, "DELETE /buckets/copy", "")
 	c.send(200, "GET /buckets?usage=true", "")
