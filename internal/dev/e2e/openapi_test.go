@@ -430,7 +430,8 @@ func (c *apiChecker) checkResponse(operation string, r apiResponse) {
 	mediaType, _, _ := mime.ParseMediaType(r.header.Get("Content-Type"))
 	media := lookUp(described, "content", mediaType)
 	switch {
-	case media == nil && lookUp(described, "content", "*/*") == nil:
+	case media == nil && lookUp(described, "content", "*/*") != nil: // a stored value, of any type
+	case media == nil:
 		c.t.Errorf("%s: the content type %s is not described", subject, mediaType)
 	case mediaType == "application/x-ndjson":
 		for line := range bytes.Lines(r.body) {
