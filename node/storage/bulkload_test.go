@@ -206,13 +206,24 @@ func (r *bulkRig) checkEqual(s *storage.Store, e engine.Engine) {
 	}
 }
 
-// finishUnderWrites keeps writing until the load has finished.
-func (r *bulkRig) finishUnderWrites(l *storage.BulkLoad, keyCount int) {
+// finishUnderWrites keeps writing until the load has finished. At its first checks, the load waits for some writes, which a busy
+// machine might otherwise delay until the end. The last check must not wait, because it runs in the commit goroutine.
+func (r *bulkRig) finishUnderWrites(l *storage.BulkLoad, keyCount, waits int) {
 	r.t.Helper()
-	finished := make(chan error, 1)
-	go func() { finished <- l.Finish(func() error { return nil }) }()
+	finished, turn := make(chan error, 1), make(chan struct{})
+	check := func() error {
+		if waits--; waits >= 0 {
+			turn <- struct{}{}
+			<-turn
+		}
+		return nil
+	}
+	go func() { finished <- l.Finish(check) }()
 	for {
 		select {
+		case <-turn:
+			r.writeLive(30, keyCount)
+			turn <- struct{}{}
 		case err := <-finished:
 			if err != nil {
 				r.t.Fatal(err)
@@ -241,7 +252,7 @@ func TestBulkLoadEqualsOrdinaryWrites(t *testing.T) {
 		}
 	}
 	before := r.store.UnreportedChanges()
-	r.finishUnderWrites(l, all)
+	r.finishUnderWrites(l, all, 3)
 	if r.store.UnreportedChanges() == before {
 		t.Error("the quota totals would miss the loaded records")
 	}
@@ -296,7 +307,7 @@ func TestBulkLoadOnDisk(t *testing.T) {
 	}
 	_ = e.Close()
 
-	r.finishUnderWrites(l, all)
+	r.finishUnderWrites(l, all, 0)
 	r.writeLive(50, all)
 	states := append(make([]string, 0, 3), copyDir(t, path)) // with both engines
 	if err := errors.Join(l.Close(), r.store.CheckPresence()); err != nil {
