@@ -53,7 +53,7 @@ func measureRefill(ctx context.Context, c *cluster) ([]figure, error) {
 		{"MB on each disk", stored / 1e6, unchecked},
 		{"MB per second", stored / 1e6 / seconds, unchecked},
 		{"values per second", float64(c.values) / seconds, unchecked},
-		{"bytes written per byte", float64(c.countIO().WriteBytes) / filled.ValueBytes, lower},
+		{"bytes written per byte", float64(c.countIO().WriteBytes) * float64(c.size) / filled.ValueBytes, lower},
 		{"receiver's CPU us per value", cpu.Seconds() * 1e6 / float64(c.values), unchecked},
 		{"peak anonymous MiB", float64(peak >> 20), unchecked},
 	}, err
