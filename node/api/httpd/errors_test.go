@@ -96,7 +96,8 @@ var errorAdvice = map[kv.Code]struct{ applied, meaning, retry string }{
 	"quorum_unreached": {possibly, "Too few replicas responded successfully.", "Yes."},
 	"overloaded":       {possibly, "The node is [overloaded](limits.md#overload).", "Yes, after the time in `Retry-After`."},
 	"not_ready": {
-		possibly, "The node cannot serve the request at present, for example because it is starting or stopping.", "Yes, on another node.",
+		possibly, "The node cannot serve the request at present, for example because it is starting, stopping or building an index.",
+		"Yes, on another node.",
 	},
 	"timeout": {possibly, "The request did not finish within its `timeout`.", "Yes."},
 	"stale": {
