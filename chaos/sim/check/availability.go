@@ -35,7 +35,7 @@ type Reach struct {
 	Fallbacks int // members that are not replicas of the key
 }
 
-// MustSucceed reports whether the cluster must serve a request. It is the table under "Availability" in docs/concepts.md.
+// MustSucceed reports whether the cluster must serve a request. It is the table under "Availability" in DESIGN.md.
 func MustSucceed(d Demand, r Reach) bool {
 	majority, nodes := d.N/2+1, r.Replicas
 	if d.Sloppy && (r.Replicas > 0 || !d.IsCRDT) {

@@ -122,7 +122,7 @@ func (s *search) listDisplaced(h *history, i int) (writes set) {
 		return h.writesOf(w.context.source.from) &^ (1 << i)
 	}
 	for j := range h.nWrites {
-		// A delayed attempt may displace a later write unless both have a majority: see docs/guarantees.md. A majority
+		// A delayed attempt may displace a later write unless both have a majority: see kv/DESIGN.md. A majority
 		// overwrite in a bucket with siblings never does.
 		isExposed := !h.writes[j].kind.hasMajority() && (s.lastWriteWins || w.kind.is("S"))
 		mayBeLate := w.isRetried() && (!w.kind.hasMajority() || isExposed)
@@ -148,7 +148,7 @@ func (s *search) checkComplete(h *history, r replica) {
 	}
 	data := h.selectWrites(dataKinds)
 	s.require(data&^excused == 0, "a write is lost", h, r)
-	// Otherwise writes that have replaced each other are lost beside an unrelated sibling: see docs/guarantees.md.
+	// Otherwise writes that have replaced each other are lost beside an unrelated sibling: see kv/DESIGN.md.
 	s.require(data&^explained == 0 || h.hasMinority || h.hasLostEvidence(), "writes replace each other under majorities", h, r)
 
 	var overwrites set
@@ -233,7 +233,7 @@ func (s *search) mayExtend(h *history, i int) bool {
 		j, k := h.attempts[a].write, h.kindOf(a)
 		isConcurrent := (!w.after.has(j) || h.writes[j].isRetried()) && !h.writes[j].after.has(i)
 		isInTime := timeOfAttempt(a).Before(end) && (!w.after.has(j) || !k.hasMajority())
-		// A lone renewal can bring back a value that it has missed: see docs/guarantees.md.
+		// A lone renewal can bring back a value that it has missed: see kv/DESIGN.md.
 		missesValue := k == 'r' && w.kind.is("T") && h.attempts[a].base.from&w.attempts == 0
 		setsExpiry := k.is("EFR") || (s.renewsKey && k.is("IS"))
 		if j != i && ((setsExpiry && isInTime) || missesValue || (k.hasMajority() && isConcurrent)) {
