@@ -4,6 +4,8 @@ package promises
 
 import (
 	"net/http"
+	"os"
+	"strings"
 	"testing"
 	"time"
 
@@ -41,7 +43,8 @@ func TestConvergence(t *testing.T) {
 }
 
 // TestAbsentNode deletes keys while one of their replicas is down for five times the tombstone lifetime. No
-// key may reappear when that node returns. The -size flag sets the number of keys.
+// key may reappear when that node returns, although another one loses its disk then, and copies from both in bulk.
+// The -size flag sets the number of keys.
 func TestAbsentNode(t *testing.T) {
 	const lifetime = 2 * time.Second
 	all := startNodes(newCluster(t, 3), "--reap-after="+lifetime.String(), "--reap-every=1s")
@@ -50,7 +53,13 @@ func TestAbsentNode(t *testing.T) {
 	all[2].Kill()
 	all[0].expectStatus(http.StatusNoContent, *size, "w=2", func(i int) batchRequest { return batchRequest{Delete: key(i), Overwrite: true} })
 	<-time.After(5 * lifetime)
+	all[1].Kill()
+	if err := os.RemoveAll(all[1].DataDir()); err != nil {
+		t.Fatal(err)
+	}
 	clustertest.StartAll(all[2].Node)
+	all[1].Start("--rejoin-empty")
+	clustertest.Await(t, "the bulk copy has finished", func() bool { return strings.Contains(all[1].Log(), "finished the bulk copy") })
 	// Read only a tenth of the keys, because reads trigger read repair. The rest is left to the background
 	// repairs and to tombstone garbage collection.
 	all[2].expectStatus(http.StatusNotFound, *size/10, "r=2", get)
