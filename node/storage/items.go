@@ -259,14 +259,16 @@ func (s *Store) readLiveIndex(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn fu
 	if s.live.Read(own, kind, since, fn) {
 		return true
 	}
-	betweenCommits := func(fn func()) error {
-		return s.runTask(task{run: func(*round) (bool, error) {
-			fn()
-			return false, nil
-		}})
-	}
 	scan := func(fn func(string, kv.Record) error) error { return s.ScanItems(own, kind, "", fn) }
-	return s.live.Build(own, kind, since, betweenCommits, scan) && s.live.Read(own, kind, since, fn)
+	return s.live.Build(own, kind, since, s.runBetweenCommits, scan) && s.live.Read(own, kind, since, fn)
+}
+
+// runBetweenCommits calls fn in the commit goroutine, and waits for it.
+func (s *Store) runBetweenCommits(fn func()) error {
+	return s.runTask(task{run: func(*round) (bool, error) {
+		fn()
+		return false, nil
+	}})
 }
 
 // HasManyRemoved reports whether a collection has so many removed or expired items that building an in-memory

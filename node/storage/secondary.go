@@ -1,7 +1,6 @@
 package storage
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"slices"
@@ -220,15 +219,14 @@ func (e *SecondaryError) Error() string {
 // Unless the index is complete, the error is a [SecondaryError]. A [Step] must not call it.
 func (s *Store) ScanEntries(r index.Range, limit int) (found []index.Entry, more bool, err error) {
 	b, err := s.secondary.findComplete(r.ID)
-	from, to := keys.EntriesRange(&r)
-	if err != nil || bytes.Compare(from, to) >= 0 {
+	if err != nil {
 		return nil, false, err
 	}
-	_, err = s.scanCounting(from, to, r.Reverse, func(key, envelope []byte) error {
+	err = s.scanEntryKeys(&r, func(key []byte) error {
 		e, err := keys.ParseEntryKey(key, b.Bucket, r.Group)
 		switch {
-		case err != nil || !keys.IsSealed(key, envelope):
-			return fmt.Errorf("%w: an entry of index %s", ErrCorrupt, b.Name)
+		case err != nil:
+			return errCorruptEntry
 		case !strings.HasPrefix(e.Slot.Key.Name, r.Prefix):
 		case len(found) == limit:
 			return errStopScan
@@ -239,6 +237,7 @@ func (s *Store) ScanEntries(r index.Range, limit int) (found []index.Entry, more
 	})
 	if errors.Is(err, ErrCorrupt) {
 		s.index.requestRebuild()
+		err = fmt.Errorf("index %s: %w", b.Name, err)
 	}
 	if now, _ := s.secondary.findComplete(r.ID); now != b { // its entries may have been deleted during the scan
 		return nil, false, &SecondaryError{}

@@ -4,11 +4,12 @@ package main
 func queryBugs() []plantedBug {
 	const query, merge, replica = "coordinator/internal/list/query.go", "coordinator/internal/list/merge.go", "node/replica/query.go"
 	const entries, build = "node/storage/secondary.go", "node/storage/secondarybuild.go"
+	const live = "node/storage/internal/liveindex/liveindex.go"
 	const complete, confirmed = "a query has every visible value", "a read would confirm every row"
 	differing := byScene("TestQueryMergesReplicas")
 	return []plantedBug{
 		differing.plant("query: one replica proposes the keys", complete,
-			query, "fetch.Limit = count", "fetch.Limit, fetch.R = count, quorum.One"),
+			query, "candidates, more, err := ls.fetchMerged(", "l.R = quorum.One\ncandidates, more, err := ls.fetchMerged("),
 		differing.plant("query: only keys that all replicas propose count", complete,
 			merge, "names = append(names, m.mergeName(name, counts))", "lacks := false\nmerged := m.mergeName(name, "+
 				"func(from kv.NodeID, name string) bool { lacks = lacks || counts(from, name); return lacks })\n"+
@@ -30,6 +31,12 @@ func queryBugs() []plantedBug {
 			entries, "if r.s.secondary.isEmpty() {", "if true {"),
 		site{"./node/storage", "TestSecondaryBuildRacesWithWrite"}.plant("query: a build ignores the writes during a step",
 			"deleted data leaves the disk", build, "if changed[slot.Key.Name] {", "if changed[slot.Key.Name] && false {"),
+		site{"./node/storage", "TestLiveEntriesRaceWithWrite"}.plant("query: a live index ignores the writes during its build", complete,
+			live, "for _, c := range x.backlog {", "for _, c := range x.backlog[:0] {"),
+		site{"./node/storage", "TestLiveEntriesAwaitCommit"}.plant("query: a live index is older than the records", complete,
+			live, "committed != nil {", "committed != nil && false {"),
+		site{"./node/storage", "TestBulkLoadRenewsLiveEntries"}.plant("query: a live index outlasts a bulk load", complete,
+			"node/storage/leaf.go", "r.s.live.Reset()", ""),
 		site{"./node", "TestLimitedTokenQueriesOwnKeys"}.plant("query: other users' keys count toward a page", "other users' data stays hidden",
 			entries, "case !strings.HasPrefix(e.Slot.Key.Name, r.Prefix):",
 			"case !strings.HasPrefix(e.Slot.Key.Name, r.Prefix) && len(found) < limit:"),

@@ -297,18 +297,10 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 	if err != nil {
 		return false, err
 	}
-	fetch := l
-	fetch.Limit = count
-	lists, covered, err := ls.fetchLists(ctx, p, fetch, b, out.Next, nil)
-	if err == nil && b.HasHomes && b.IsMigrating() {
-		err = l.checkMigrated(lists)
-	}
+	names, more, err := ls.fetchMerged(ctx, p, l, b, count, out.Next, pending)
 	if err != nil {
 		return false, err
 	}
-	names, more := Merge(append(lists, NodeList{ListReply: pending}), l.Reverse, func(from kv.NodeID, name string) bool {
-		return covered.countsFor(from, p.View.Partition(kv.Key{Bucket: l.Bucket, Name: name}.Hash()))
-	})
 	for len(names) > 0 {
 		batch := names[:min(len(names), maxConcurrentReads)]
 		names = names[len(batch):]
@@ -331,6 +323,27 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 		}
 	}
 	return more, nil
+}
+
+// fetchMerged fetches about count names that follow after, and merges them with the pending ones. In a query, the names are positions.
+func (ls *Lister) fetchMerged(
+	ctx context.Context, p quorum.Plan, l List, b bucket.Entry, count int, after string, pending message.ListReply,
+) (names []MergedName, more bool, err error) {
+	l.Limit = count
+	lists, covered, err := ls.fetchLists(ctx, p, l, b, after, nil)
+	if err == nil && b.HasHomes && b.IsMigrating() {
+		err = l.checkMigrated(lists)
+	}
+	if err != nil {
+		return nil, false, err
+	}
+	names, more = Merge(append(lists, NodeList{ListReply: pending}), l.Reverse, func(from kv.NodeID, name string) bool {
+		if l.Index != nil {
+			_, name, _ = index.SplitPosition(name)
+		}
+		return covered.countsFor(from, p.View.Partition(kv.Key{Bucket: l.Bucket, Name: name}.Hash()))
+	})
+	return names, more, nil
 }
 
 func (m *MergedName) isDisputed(b *bucket.Entry) bool { return !m.Agreed && m.IsShown && !b.HasHomes }

@@ -125,19 +125,10 @@ func (ls *Lister) queryPage(ctx context.Context, p quorum.Plan, l List, b bucket
 	if err != nil {
 		return false, err
 	}
-	fetch := l
-	fetch.Limit = count
-	lists, covered, err := ls.fetchLists(ctx, p, fetch, b, out.Next, nil)
-	if err == nil && b.HasHomes && b.IsMigrating() {
-		err = l.checkMigrated(lists)
-	}
+	candidates, more, err := ls.fetchMerged(ctx, p, l, b, count, out.Next, pending)
 	if err != nil {
 		return false, err
 	}
-	candidates, more := Merge(append(lists, NodeList{ListReply: pending}), l.Reverse, func(from kv.NodeID, position string) bool {
-		_, name, _ := index.SplitPosition(position)
-		return covered.countsFor(from, p.View.Partition(kv.Key{Bucket: l.Bucket, Name: name}.Hash()))
-	})
 	for len(candidates) > 0 {
 		batch := candidates[:min(len(candidates), max(l.Limit-len(out.Keys), minCheckedRows))]
 		rows, err := ls.checkCandidates(ctx, &l, &b, batch)

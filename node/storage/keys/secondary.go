@@ -37,9 +37,22 @@ func EntryKey(id index.ID, group string, e index.Entry) []byte {
 	return binary.BigEndian.AppendUint16(beginEntry(id, group, e.Position()), e.Slot.Partition)
 }
 
+// EntriesPrefix returns the common prefix of the entries that an index has in a key group.
+func EntriesPrefix(id index.ID, group string) []byte { return beginEntry(id, group, "") }
+
+// CutEntriesPrefix returns the [EntriesPrefix] with which a storage key begins. ok is false if it is not the key of an entry.
+func CutEntriesPrefix(key []byte) (prefix []byte, ok bool) {
+	const kindAt, groupAt = len("x12345678"), len("x12345678e12")
+	if Space(key[0]) != SpaceSecondary || len(key) < groupAt || key[kindAt] != secondaryEntry {
+		return nil, false
+	}
+	end := groupAt + int(binary.BigEndian.Uint16(key[kindAt+1:]))
+	return key[:min(end, len(key))], end <= len(key)
+}
+
 // EntriesRange returns the key range of the entries that r selects, whatever their prefix.
 func EntriesRange(r *index.Range) (from, to []byte) {
-	from, to = PrefixRange(beginEntry(r.ID, r.Group, ""))
+	from, to = PrefixRange(EntriesPrefix(r.ID, r.Group))
 	if r.After != "" {
 		from = beginEntry(r.ID, r.Group, r.After)
 		if _, _, isPosition := index.SplitPosition(r.After); isPosition {

@@ -3,7 +3,7 @@
 // On disk, a read must skip every removed item of a collection until its tombstone is garbage-collected, and
 // a count or rank must visit every member. A live index avoids that: it lists the existing items in name
 // order, and for a sorted set also in score order. The first read that needs an index builds it from the
-// records, and every commit updates it.
+// records, and every commit updates it. The entries of a secondary index can have a live index too: see [Registry.BuildEntries].
 //
 // An index is never older than a record that its reader has seen. All indexes share one memory limit. Without
 // an index, reads are slower but return the same results.
@@ -40,7 +40,7 @@ const (
 // methods may be called only within the callback of [Registry.Read].
 type Index struct {
 	prefix string // common prefix of the items' storage keys
-	kind   kv.ItemKind
+	kind   kv.ItemKind // 0 if the items are the entries of a secondary index
 	since  kv.HLC
 	seeded time.Time // when [Registry.Seed] created the index; zero if a scan did
 
@@ -59,7 +59,7 @@ type indexState uint8
 const (
 	stateBuilding indexState = iota
 	stateReady
-	stateTooLarge // the index exceeded the memory limit, and is kept empty to delay the next attempt to build it
+	stateTooLarge // the index exceeded a limit, and is kept empty to delay the next attempt to build it
 )
 
 // itemChange is the new state of an item. Its score is NaN if the item has none.
@@ -69,8 +69,10 @@ type itemChange struct {
 	exists bool
 }
 
+func placeByName(name string) kv.Place { return kv.Place{Name: name, Score: math.NaN()} }
+
 func (x *Index) changeOf(name string, r kv.Record) itemChange {
-	c := itemChange{kv.Place{Name: name, Score: math.NaN()}, r.Shows(x.since)}
+	c := itemChange{placeByName(name), r.Shows(x.since)}
 	if x.kind == kv.ItemZSet {
 		if score, ok := r.Score(); ok {
 			c.Score = score
@@ -169,10 +171,10 @@ type Registry struct {
 // running commit that changes the collection, so the index is never older than a record that the caller has
 // read.
 func (l *Registry) Read(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn func(*Index)) bool {
-	if !l.inUse.Load() {
-		return false
-	}
-	prefix := keys.ItemsPrefix(own, kind)
+	return l.inUse.Load() && l.readIndex(keys.ItemsPrefix(own, kind), since, fn)
+}
+
+func (l *Registry) readIndex(prefix []byte, since kv.HLC, fn func(*Index)) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	x := l.byPrefix[string(prefix)]
@@ -203,10 +205,15 @@ func (l *Registry) accountGrowth(x *Index, grown int) bool {
 	if l.bytes <= l.getBudget() {
 		return true
 	}
+	l.markTooLarge(x)
+	return false
+}
+
+// markTooLarge empties x, which then delays the next attempt to build it. l.mu must be held.
+func (l *Registry) markTooLarge(x *Index) {
 	l.bytes -= x.bytes - indexOverhead
 	x.state, x.bytes, x.lastRead = stateTooLarge, indexOverhead, time.Now()
 	x.byName, x.byScore, x.backlog = sortedList{}, sortedList{}, nil
-	return false
 }
 
 // dropIdle evicts all idle indexes except keep. l.mu must be held.
@@ -244,13 +251,13 @@ func (l *Registry) Reset() {
 // BeginCommit finds the indexes that ops will change, and blocks their readers until EndCommit. It must be
 // called before ops are passed to the engine.
 func (l *Registry) BeginCommit(ops []engine.Op) {
-	if !l.inUse.Load() {
+	if !l.inUse.Load() || !slices.ContainsFunc(ops, func(op engine.Op) bool { _, _, ok := cutName(op.Key); return ok }) {
 		return
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, op := range ops {
-		if prefix, _, ok := keys.CutItemName(op.Key); ok {
+		if prefix, _, ok := cutName(op.Key); ok {
 			if x := l.byPrefix[string(prefix)]; x != nil && x.committing == nil {
 				x.committing, l.touched = make(chan struct{}), append(l.touched, x)
 			}
@@ -267,12 +274,12 @@ func (l *Registry) EndCommit(e engine.Getter, ops []engine.Op, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, op := range ops {
-		prefix, name, _ := keys.CutItemName(op.Key)
+		prefix, name, _ := cutName(op.Key)
 		if x := l.byPrefix[string(prefix)]; x != nil && x.state != stateTooLarge {
-			if r, unreadable := recordOf(e, op); err != nil || unreadable != nil {
+			if c, unreadable := x.decodeChange(e, op, string(name)); err != nil || unreadable != nil {
 				l.dropIndex(x)
 			} else {
-				l.applyOrDefer(x, x.changeOf(string(name), r))
+				l.applyOrDefer(x, c)
 			}
 		}
 	}
@@ -284,16 +291,26 @@ func (l *Registry) EndCommit(e engine.Getter, ops []engine.Op, err error) {
 	l.touched = l.touched[:0]
 }
 
-// recordOf returns the record that a committed operation has stored.
-func recordOf(e engine.Getter, op engine.Op) (kv.Record, error) {
-	if op.Delete {
-		return kv.Record{}, nil
+// cutName returns the prefix of the index to which a storage key would belong, and its name there. The name of an entry of a
+// secondary index is its whole key.
+func cutName(key []byte) (prefix, name []byte, ok bool) {
+	if prefix, ok := keys.CutEntriesPrefix(key); ok {
+		return prefix, key, true
+	}
+	return keys.CutItemName(key)
+}
+
+// decodeChange returns the state in which a committed operation has left the named item.
+func (x *Index) decodeChange(e engine.Getter, op engine.Op, name string) (itemChange, error) {
+	if op.Delete || x.kind == 0 {
+		return itemChange{placeByName(name), !op.Delete}, nil
 	}
 	payload, _, err := keys.UnsealEntry(e, op.Key, op.Value)
 	if err != nil {
-		return kv.Record{}, err
+		return itemChange{}, err
 	}
-	return kv.DecodeLocal(payload)
+	r, err := kv.DecodeLocal(payload)
+	return x.changeOf(name, r), err
 }
 
 // applyOrDefer applies a change to x, or saves it for later if x is still being built. l.mu must be held.
@@ -358,6 +375,8 @@ func (l *Registry) finishBuild(x *Index, items []kv.Place, scanErr error) {
 	defer l.mu.Unlock()
 	switch {
 	case l.byPrefix[x.prefix] != x || x.state != stateBuilding:
+	case errors.Is(scanErr, errTooLarge):
+		l.markTooLarge(x)
 	case scanErr != nil:
 		l.dropIndex(x)
 	default:
@@ -371,7 +390,7 @@ func (l *Registry) finishBuild(x *Index, items []kv.Place, scanErr error) {
 	}
 }
 
-var errTooLarge = errors.New("the live index does not fit into memory")
+var errTooLarge = errors.New("the live index is too large")
 
 // Build tries to build the in-memory index of a collection. It returns false without scanning if there is no
 // memory for the index, or if another caller is building it.
@@ -382,6 +401,13 @@ func (l *Registry) Build(
 	own kv.Slot, kind kv.ItemKind, since kv.HLC, betweenCommits func(func()) error, scan func(func(string, kv.Record) error) error,
 ) bool {
 	x := &Index{prefix: string(keys.ItemsPrefix(own, kind)), kind: kind, since: since}
+	return l.buildIndex(x, math.MaxInt, betweenCommits, func(add func(itemChange) error) error {
+		return scan(func(name string, r kv.Record) error { return add(x.changeOf(name, r)) })
+	})
+}
+
+// buildIndex is [Registry.Build] for any index. It gives up if the scan finds more than maxItems.
+func (l *Registry) buildIndex(x *Index, maxItems int, betweenCommits func(func()) error, scan func(func(itemChange) error) error) bool {
 	l.mu.Lock()
 	build := l.mayBuild(x)
 	l.mu.Unlock()
@@ -394,9 +420,9 @@ func (l *Registry) Build(
 		return false
 	}
 	var items []kv.Place
-	err := scan(func(name string, r kv.Record) error {
-		if c := x.changeOf(name, r); c.exists {
-			if items = append(items, c.Place); !l.reserveMemory(x, x.sizeOf(name)) {
+	err := scan(func(c itemChange) error {
+		if c.exists {
+			if items = append(items, c.Place); len(items) > maxItems || !l.reserveMemory(x, x.sizeOf(c.Name)) {
 				return errTooLarge
 			}
 		}
