@@ -85,9 +85,7 @@ var metricSections = []struct{ title, prefixes, notes string }{
 	},
 	{
 		"Request coordination", "coordinator_ session_",
-		"The coordinator is the node that sends a request to the replicas of its key and waits for a quorum. A\n" +
-			"[home](../buckets.md#linearizable-buckets-homes) is the replica that orders the writes to a linearizable key. The number of\n" +
-			"home terms should not keep growing while all nodes are up.",
+		"The number of [home](../buckets.md#linearizable-buckets-homes) terms should not keep growing while all nodes are up.",
 	},
 	{"Trace export", "traces_", "These stay at 0 unless the node [exports traces](../monitoring.md#export-to-opentelemetry)."},
 	{"Background jobs and the log", "background_ log_", "See [Process supervision and logs](../operating.md#process-supervision-and-logs)."},
@@ -96,7 +94,7 @@ var metricSections = []struct{ title, prefixes, notes string }{
 	{"Quotas", "bucket_", "These metrics exist only for buckets that have a [quota](../buckets.md#quotas)."},
 	{
 		"Disk corruption", "scrub_ store_corrupt_ store_lost_ store_mended_ antientropy_doubted_",
-		"Scrubbing verifies stored data in the background. If any metric here reports damaged or lost data, check the disk.",
+		"If any metric here reports damaged or lost data, check the disk.",
 	},
 	{
 		"Recovery after data loss", "standing_ quarantine_ replica_",
@@ -110,20 +108,15 @@ var metricSections = []struct{ title, prefixes, notes string }{
 			"writes that this node stores on the target's behalf. All nodes that have left the cluster share the label\n" +
 			"`target=\"(former members)\"`.",
 	},
-	{
-		"Read repair", "readrepair_",
-		"Read repair updates the stale replicas that reads discover. The number of dropped keys should not keep growing.",
-	},
+	{"Read repair", "readrepair_", "The number of dropped keys should not keep growing."},
 	{
 		"Anti-entropy", "antientropy_ strain_ repairs_",
-		"Anti-entropy compares replicas in the background and repairs their differences. Investigate if differing keys keep being found\n" +
-			"while none are repaired, or if `starling_antientropy_oldest_clean_seconds` reaches several times the `exchange-every` interval.\n" +
-			"If `starling_repairs_yielding` stays at 1, repairs fall behind.",
+		"Investigate if differing keys keep being found while none are repaired, or if `starling_antientropy_oldest_clean_seconds`\n" +
+			"reaches several times the `exchange-every` interval. If `starling_repairs_yielding` stays at 1, repairs fall behind.",
 	},
 	{
 		"Tombstone garbage collection", "reap_",
-		"A delete leaves a marker, called a tombstone, which is garbage-collected after its bucket's `reap_after`, once all its holders have\n" +
-			"agreed. A tombstone is overdue only after that period, so `starling_reap_waiting_seconds` is either 0 or at least that long.\n" +
+		"A tombstone is overdue only after its bucket's `reap_after`, so `starling_reap_waiting_seconds` is either 0 or at least that long.\n" +
 			"Investigate if it is much higher, or if garbage collection is blocked for hours.",
 	},
 	{
@@ -175,7 +168,15 @@ func formatMetricReference(t *testing.T, n *Node) string {
 		if len(labels) > 0 {
 			series += "{" + strings.Join(labels, ",") + "}"
 		}
-		rows[name] = []string{docstest.Code(series), strings.ToLower(kind), docstest.Prose(help)}
+		// The page gives no types, because the names imply them.
+		if (kind == "COUNTER") != strings.HasSuffix(name, "_total") {
+			t.Errorf("%s is a %s: the name of a counter, and of no other metric, must end in _total", name, kind)
+		}
+		series = docstest.Code(series)
+		if kind != "COUNTER" && kind != "GAUGE" {
+			series += " (" + strings.ToLower(kind) + ")"
+		}
+		rows[name] = []string{series, docstest.Prose(help)}
 	}
 	for _, family := range families {
 		var labels []string
@@ -204,7 +205,7 @@ func formatMetricReference(t *testing.T, n *Node) string {
 	var page strings.Builder
 	for i, section := range metricSections {
 		page.WriteString(strings.TrimSpace("### "+section.title+"\n\n"+section.notes) + "\n\n")
-		page.WriteString(docstest.Table([]string{"Metric", "Type", "Meaning"}, tables[i]))
+		page.WriteString(docstest.Table([]string{"Metric", "Meaning"}, tables[i]))
 	}
 	return page.String()
 }

@@ -35,7 +35,7 @@ func TestComplexityReference(t *testing.T) {
 	}
 	text := "## Redis commands\n\n" + formatTables("commands", redisStatements) +
 		"## HTTP routes\n\n" + formatTables("routes", httpStatements) +
-		"## Requests that use no keys\n\nThese are O(1) in the stored data: " + docstest.Code(withoutData...) + "."
+		"All other commands and data routes use no keys, and are O(1) in the stored data."
 	docstest.Check(t, "../../docs/reference/complexity.md", text, *update)
 }
 

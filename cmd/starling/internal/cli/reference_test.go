@@ -61,22 +61,18 @@ func TestConfigurationReference(t *testing.T) {
 	for _, group := range groupBy(visibleFlags(serve), groupOf) {
 		var rows [][]string
 		for _, f := range group.members {
-			key := docstest.Code(f.Name)
-			if f.Name == "config" { // a file cannot name another file
-				key = "none"
-			}
 			meaning, value := splitDefault(t, f.Value)
 			if f.IsBool() {
 				value = cmp.Or(value, docstest.Code("false"))
 			}
 			scope := string(setting.Find(f.Name).Scope)
-			rows = append(rows, []string{key, docstest.Code("--"+f.Name) + "<br>" + docstest.Code(f.Envs...), value, scope, meaning})
+			rows = append(rows, []string{docstest.Code("--"+f.Name) + "<br>" + docstest.Code(f.Envs...), value, scope, meaning})
 		}
 		if group.Key == "" {
 			t.Errorf("serve --%s belongs to no group", group.members[0].Name)
 		}
 		fmt.Fprintf(&page, "## %s\n\n%s%s", group.heading(), formatHelp(group.Description),
-			docstest.Table([]string{"File key", "Flag and variable", "Default", "Scope", "Meaning"}, rows))
+			docstest.Table([]string{"Flag and variable", "Default", "Scope", "Meaning"}, rows))
 	}
 	docstest.Check(t, "../../../../docs/reference/configuration.md", page.String(), *update)
 }
@@ -126,19 +122,17 @@ type commandPage struct {
 	arguments map[string]option     // the latest description of each argument, within the current top-level command
 }
 
-// addSummary appends a section that has one line for a command, and one for each of its subcommands.
+// addSummary appends a section that has one line for a command, and the names of its subcommands.
 func (p *commandPage) addSummary(command *kong.Node) {
-	leaves := command.Leaves(true)
-	rows := make([][]string, 0, len(leaves))
-	for _, sub := range leaves {
-		rows = append(rows, []string{docstest.Code(formatUsage(sub)), docstest.Prose(sub.Help)})
+	fmt.Fprintf(&p.body, "### %s\n\n%s For the details and flags, run %s.\n\n", command.FullPath(), docstest.Prose(command.Help),
+		docstest.Code(command.FullPath()+" --help"))
+	var names []string
+	for _, sub := range visibleCommands(command) {
+		names = append(names, sub.Name)
 	}
-	help := command.FullPath()
-	if len(rows) > 0 {
-		help += " COMMAND"
+	if len(names) > 0 {
+		fmt.Fprintf(&p.body, "Subcommands: %s.\n\n", docstest.Code(names...))
 	}
-	fmt.Fprintf(&p.body, "### %s\n\n%s For the details and flags, run %s.\n\n%s", command.FullPath(), docstest.Prose(command.Help),
-		docstest.Code(help+" --help"), docstest.Table([]string{"Command", "Meaning"}, rows))
 }
 
 // addCommand appends the section for a command, followed by its subcommands.
@@ -242,7 +236,7 @@ func formatSharedFlags(t *testing.T, root *kong.Node) string {
 			table := formatOptions(flags)
 			if tables[group.Key] == "" {
 				tables[group.Key] = table
-				fmt.Fprintf(&out, "### %s\n\n%s%sAll commands accept these flags, except %s.\n\n",
+				fmt.Fprintf(&out, "### %s\n\n%s%sAll commands whose flags this page lists accept these flags, except %s.\n\n",
 					group.heading(), formatHelp(group.Description), table, docstest.Code(listCommandsWithout(root, group.Key)...))
 			}
 			if tables[group.Key] != table {
@@ -254,7 +248,7 @@ func formatSharedFlags(t *testing.T, root *kong.Node) string {
 }
 
 // listCommandsWithout names the commands below parent that lack a group of flags. A command stands for its subcommands
-// if all of them lack it.
+// if all of them lack it. The summarized commands are left out.
 func listCommandsWithout(parent *kong.Node, key string) []string {
 	accepts := func(c *kong.Node) bool {
 		return slices.ContainsFunc(visibleFlags(c), func(f *kong.Flag) bool { return groupOf(f).Key == key })
@@ -262,7 +256,7 @@ func listCommandsWithout(parent *kong.Node, key string) []string {
 	var names []string
 	for _, command := range visibleCommands(parent) {
 		switch {
-		case accepts(command):
+		case accepts(command), slices.Contains(summarizedCommands, command.Name):
 		case slices.ContainsFunc(command.Leaves(true), accepts):
 			names = append(names, listCommandsWithout(command, key)...)
 		default:
