@@ -3,7 +3,6 @@ package redis
 import (
 	"flag"
 	"fmt"
-	"os"
 	"regexp"
 	"strings"
 	"testing"
@@ -16,7 +15,7 @@ var update = flag.Bool("update", false, "regenerate the command table in docs/re
 
 // TestCommandReference checks that the command table in docs/reference/redis.md matches the code.
 func TestCommandReference(t *testing.T) {
-	docstest.Check(t, "../../docs/reference/redis.md", commandsTable()+skippedTable(t), *update)
+	docstest.Check(t, "../../docs/reference/redis.md", commandsTable(), *update)
 }
 
 func listAllFamilies() []command.Family {
@@ -51,27 +50,6 @@ func commandsTable() string {
 }
 
 // skippedTable lists the reasons in redis-tests.skip, so that the manual explains every Redis test that is
-// skipped.
-func skippedTable(t *testing.T) string {
-	t.Helper()
-	b, err := os.ReadFile("../../bench/queues/redis-tests.skip")
-	if err != nil {
-		t.Fatal(err)
-	}
-	var out strings.Builder
-	out.WriteString("\nRedis 7.0's own tests for lists and streams [pass](../../bench/queues/README.md#redis-own-tests), " +
-		"except for those that need replication or restart the server, and the following:\n\n| tests | why they do not apply |\n|---|---|\n")
-	for _, block := range strings.Split(strings.TrimSpace(string(b)), "\n\n")[1:] {
-		lines := strings.Split(block, "\n")
-		reason, given := strings.CutPrefix(lines[0], "# ")
-		if !given {
-			t.Errorf("%q is skipped without a reason", lines[0])
-		}
-		fmt.Fprintf(&out, "| %d | %s |\n", len(lines)-1, reason)
-	}
-	return out.String()
-}
-
 var hasKeys = regexp.MustCompile("key|destination|dst")
 
 // Every command has a summary, a handler and an arity, and has a key spec exactly if its syntax names a key.
