@@ -57,6 +57,7 @@ backup:
   # For a directory: an existing PersistentVolumeClaim, which is mounted at /backup.
   claimName: ""
   # For S3: a Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  # It may also set AWS_ENDPOINT_URL and AWS_REGION. The job does not use the machine's role.
   credentialsSecretName: ""
   # For S3 without static keys: an existing ServiceAccount that is bound to an IAM role.
   serviceAccountName: ""
@@ -68,7 +69,8 @@ backup:
   withTokens: false
   # After a new backup has been verified, delete all but this many backups. 0 keeps all of them.
   keep: 0
-  # Also run a follower, which stores a restore point every five seconds.
+  # Also run a follower, which stores a restore point every five seconds. It shares the repository with the job, so a volume
+  # must be ReadWriteMany.
   follow: false
   # With follow, keep every restore point of this period. keep then counts the older backups, and 0 still deletes nothing.
   window: 7d
