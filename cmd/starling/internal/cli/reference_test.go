@@ -236,8 +236,9 @@ func formatSharedFlags(t *testing.T, root *kong.Node) string {
 			table := formatOptions(flags)
 			if tables[group.Key] == "" {
 				tables[group.Key] = table
-				fmt.Fprintf(&out, "### %s\n\n%s%sAll commands whose flags this page lists accept these flags, except %s.\n\n",
-					group.heading(), formatHelp(group.Description), table, docstest.Code(listCommandsWithout(root, group.Key)...))
+				fmt.Fprintf(&out, "### %s\n\n%s%sAll commands accept these flags, except %s. For %s, see their help.\n\n",
+					group.heading(), formatHelp(group.Description), table, docstest.Code(listCommandsWithout(root, group.Key)...),
+					docstest.Code(summarizedCommands...))
 			}
 			if tables[group.Key] != table {
 				t.Errorf("the %s flags of %s differ from those of other commands", group.Key, command.FullPath())
