@@ -137,6 +137,8 @@ type Query struct {
 	Index string
 	// Group is the key group, without braces. An index with [Index.PerGroup] needs it.
 	Group string
+	// Prefix selects only the keys that begin with it. It does not shorten the search.
+	Prefix string
 	// Equals selects one indexed value. Start and End select the values from Start up to, but not including, End. Each is a string,
 	// an integer, a floating-point number or a [json.Number]. Nil sets no condition.
 	Equals, Start, End any
@@ -182,6 +184,7 @@ func (q Query) queryParams() (url.Values, error) {
 	params := List{After: q.After, Limit: q.Limit, Page: q.Page, Reverse: q.Reverse, R: q.R, Timeout: q.Timeout}.queryParams(include)
 	params.Set("index", q.Index)
 	query(params).set("group", q.Group, q.Group != "")
+	query(params).set("prefix", q.Prefix, q.Prefix != "")
 	for name, value := range map[string]any{"equals": q.Equals, "start": q.Start, "end": q.End} {
 		if value == nil {
 			continue

@@ -187,7 +187,7 @@ func (d *goDriver) useListing(ctx context.Context, s *step) (object, error) {
 	}
 	query := client.Query{
 		Index: s.Index, Group: o.Group, Equals: o.Equals.value, Start: o.Start.value, End: o.End.value, Reverse: o.Reverse,
-		After: o.After, Limit: o.Limit, Page: o.PageSize,
+		Prefix: o.Prefix, After: o.After, Limit: o.Limit, Page: o.PageSize,
 	}
 	if o.Values != nil && !*o.Values {
 		query.Detail = client.DetailKeys

@@ -282,7 +282,10 @@ class BaseBucket[R: Runner](Handle[R]):
             if index.ready:
                 return index
             if time.monotonic() >= deadline:
-                raise StarlingError("timeout", f"the index {name!r} is only {index.progress:.0%} built", retryable=True)
+                state = f"only {index.progress:.0%} built"
+                if index.unique and index.progress == 1:
+                    state = "built, but may have duplicates: create it again with the role admin to find out"
+                raise StarlingError("timeout", f"the index {name!r} is {state}", retryable=True)
             if index.unique and index.progress == 1:  # only a request to create the index reports its duplicates
                 try:
                     yield from self._change_index("PUT", name, {"json": index.json, "type": index.type, "unique": True})

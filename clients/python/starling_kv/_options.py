@@ -133,6 +133,8 @@ class ListOptions(PageOptions, total=False):
 class QueryOptions(PageOptions, total=False):
     group: str
     """The key group, without braces. An index that is unique or per group needs it."""
+    prefix: str
+    """Selects only the keys that begin with it. It does not shorten the search."""
     equals: str | float
     """Selects one indexed value. An int is exact up to 64 bits."""
     start: str | float | None

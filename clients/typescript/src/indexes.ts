@@ -33,6 +33,8 @@ export type IndexedValue = string | number | bigint;
 export interface QueryOptions extends Omit<PageOptions, "n"> {
   /** The key group, without braces. An index that is unique or per group needs it. */
   group?: string;
+  /** Selects only the keys that begin with it. It does not shorten the search. */
+  prefix?: string;
   /** Selects one indexed value. */
   equals?: IndexedValue;
   /** The lowest indexed value, inclusive. */
@@ -59,10 +61,10 @@ export function parseIndex(fields: IndexJSON): IndexInfo {
 export function encodeQuery(index: string, options: QueryOptions): Query {
   checkOptions("a query", options);
   if (typeof index !== "string" || index === "") throw badRequest("the name of the index must be a string that is not empty");
-  const { group, equals, start, end, reverse, values = true } = options;
+  const { group, prefix, equals, start, end, reverse, values = true } = options;
   if ("equals" in options && equals === undefined) throw badRequest("equals is undefined, so the query would return every key");
   for (const [name, value] of Object.entries({ equals, start, end })) {
     if (!["string", "number", "bigint", "undefined"].includes(typeof value)) throw badRequest(`${name} must be a string or a number`);
   }
-  return { index, group, equals, start, end, order: reverse ? "desc" : undefined, include: values ? "values" : undefined };
+  return { index, group, prefix, equals, start, end, order: reverse ? "desc" : undefined, include: values ? "values" : undefined };
 }

@@ -152,7 +152,7 @@ const ACCEPTED = {
   "a listing of keys": `${READ} after limit prefix start end reverse`,
   "a listing of items": `${READ} after limit`,
   "a listing of scores": `${READ} after limit min max reverse`,
-  "a query": `${READ} after limit group equals start end reverse values`,
+  "a query": `${READ} after limit group prefix equals start end reverse values`,
   "the definition of an index": "json type perGroup unique name ready progress skipped",
   "a patch": `${EVERY_CALL} monotonic exact writeId ifMatch create`,
   "a delete by prefix": "timeout signal pageSize after items",

@@ -216,7 +216,7 @@ func TestList(t *testing.T) {
 	if r := starling(t, "", "list", "nothing", "-o", "json"); r != (result{out: `{"bucket":"nothing","keys":[]}` + "\n"}) {
 		t.Errorf("empty bucket: %+v", r)
 	}
-	for _, args := range []string{"carts/a", "ca%rts", "carts --limit=-1", "carts --equals=a", "carts --index=", "c --index=i --prefix=a"} {
+	for _, args := range []string{"carts/a", "ca%rts", "carts --limit=-1", "carts --equals=a", "carts --index=", "c --index=i --siblings"} {
 		if r := starling(t, "", append([]string{"list"}, strings.Fields(args)...)...); r.code != base.ExitUsage {
 			t.Errorf("%s: %+v", args, r)
 		}

@@ -106,6 +106,7 @@ func TestListByIndex(t *testing.T) {
 	)
 	for args, want := range map[string]string{
 		"mail":                               "{a}2 {a}3 {b}1 {a}1",
+		"mail --prefix={a}":                  "{a}2 {a}3 {a}1",
 		"mail --equals=":                     "{a}2",
 		"mail --equals=a --values":           "{a}3 {b}1",
 		"seen --group=a --reverse":           "{a}2 {a}3 {a}1",

@@ -19,7 +19,7 @@ type ListCmd struct {
 	base.OutputFlags
 
 	Prefix   base.RawText  `placeholder:"TEXT" help:"List only the keys with this prefix."`
-	Index    *string       `excludes:"prefix,siblings,n" placeholder:"NAME" help:"Select and sort the keys by their values in this index."`
+	Index    *string       `excludes:"siblings,n" placeholder:"NAME" help:"Select and sort the keys by their values in this index."`
 	Equals   base.RawText  `needs:"index" excludes:"start,end" placeholder:"VALUE" help:"List only the keys with this indexed value."`
 	Group    string        `needs:"index" placeholder:"TAG" help:"The key group, without braces, for an index that is per group."`
 	After    base.RawText  `placeholder:"CURSOR" help:"Continue at the cursor that --limit has printed. Without --index, it may be any key."`
@@ -178,7 +178,7 @@ func (c *ListCmd) loadPage(
 func (c *ListCmd) newQuery(span client.Span) client.Query {
 	q := client.Query{
 		Index: *c.Index, Group: c.Group, Equals: toBound(c.Equals), Start: toBound(c.Start), End: toBound(c.End), Reverse: c.Reverse,
-		After: span.After, Limit: span.Limit, Detail: client.DetailKeys, R: c.R, Timeout: c.Timeout,
+		Prefix: string(c.Prefix), After: span.After, Limit: span.Limit, Detail: client.DetailKeys, R: c.R, Timeout: c.Timeout,
 	}
 	switch {
 	case c.Values:
