@@ -39,7 +39,7 @@ const (
 // live if it has a value that has not expired. Values written before Index.since count as expired. The
 // methods may be called only within the callback of [Registry.Read].
 type Index struct {
-	prefix string // common prefix of the items' storage keys
+	prefix string      // common prefix of the items' storage keys
 	kind   kv.ItemKind // 0 if the items are the entries of a secondary index
 	since  kv.HLC
 	seeded time.Time // when [Registry.Seed] created the index; zero if a scan did
