@@ -37,7 +37,8 @@ const (
 	pageRows   = 50
 	churnCount = 100 // the changes of each document in the first group
 
-	loadAttempts = 60 // a node that compacts may be overloaded
+	maxAttempts  = 600 // a node that compacts may be overloaded
+	retryPause   = 200 * time.Millisecond
 	progressStep = 250_000
 )
 
@@ -94,9 +95,10 @@ func TestFigures(t *testing.T) {
 type cluster struct {
 	*clustertest.Cluster
 
-	nodes  []*clustertest.Node
-	began  time.Time
-	loaded atomic.Int64 // the number of documents
+	nodes    []*clustertest.Node
+	began    time.Time
+	loaded   atomic.Int64 // the number of documents
+	repeated atomic.Int64 // the requests that the current measurement has sent again
 }
 
 func formatKey(i int) string { return fmt.Sprintf("%%7B%d%%7D/%d", i/groupSize, i) }
@@ -113,8 +115,19 @@ func formatDocument(i int) string {
 	return b.String() + "}"
 }
 
+func (c *cluster) pickAddress() string { return c.nodes[rand.IntN(len(c.nodes))].Listen }
+
+// awaitRetry counts a failed request, and pauses before the next attempt. It returns false if there should be none.
+func (c *cluster) awaitRetry(attempt int) bool {
+	c.repeated.Add(1)
+	return attempt < maxAttempts && deadline.Sleep(c.T.Context(), retryPause) == nil
+}
+
 func (c *cluster) send(method, target, body string) (string, error) {
-	status, text := clustertest.Send(method, c.nodes[rand.IntN(len(c.nodes))].Listen, "/v1"+target, body)
+	status, text := clustertest.Send(method, c.pickAddress(), "/v1"+target, body)
+	for attempt := 1; status == http.StatusServiceUnavailable && c.awaitRetry(attempt); attempt++ {
+		status, text = clustertest.Send(method, c.pickAddress(), "/v1"+target, body)
+	}
 	if status/100 != 2 || strings.Contains(text, `"error"`) {
 		return "", fmt.Errorf("%s %s: %d %.500s", method, target, status, text)
 	}
@@ -126,18 +139,14 @@ func (c *cluster) putDocument(i int) error {
 	return err
 }
 
-// loadGroup writes the documents of a group in one batch. A linearizable bucket stores an atomic batch in one step, and so is faster.
-func (c *cluster) loadGroup(group int) error {
-	puts := make([]map[string]string, groupSize)
+// loadGroup writes the documents of a group in one batch, and repeats the puts that fail.
+func (c *cluster) loadGroup(group int) (err error) {
+	puts := make([]batchPut, groupSize)
 	for j := range puts {
-		puts[j] = map[string]string{"put": bucket + "/" + formatKey(group*groupSize+j), "value": formatDocument(group*groupSize + j)}
+		puts[j] = batchPut{Put: bucket + "/" + formatKey(group*groupSize+j), Value: formatDocument(group*groupSize + j)}
 	}
-	body, err := json.Marshal(map[string]any{"requests": puts, "atomic": *hasHomes})
-	if err != nil {
-		return err
-	}
-	for range loadAttempts {
-		if _, err = c.send(http.MethodPost, "/batch", string(body)); err == nil || deadline.Sleep(c.T.Context(), time.Second) != nil {
+	for attempt := 1; ; attempt++ {
+		if puts, err = c.sendBatch(puts); err == nil || !c.awaitRetry(attempt) {
 			break
 		}
 	}
@@ -145,6 +154,37 @@ func (c *cluster) loadGroup(group int) error {
 		c.T.Logf("%v: loaded %d documents", time.Since(c.began).Round(time.Second), loaded)
 	}
 	return err
+}
+
+type batchPut struct {
+	Put   string `json:"put"`
+	Value string `json:"value"`
+}
+
+// sendBatch returns the puts that have failed, and an error if there are any. In a linearizable bucket the batch is atomic, and so
+// takes a single step. Otherwise it waits for all replicas, so that none falls behind and needs repairs.
+func (c *cluster) sendBatch(puts []batchPut) (failed []batchPut, err error) {
+	target := "/v1/batch?w=all&sync=false"
+	if *hasHomes {
+		target = "/v1/batch"
+	}
+	body, err := json.Marshal(map[string]any{"requests": puts, "atomic": *hasHomes})
+	if err != nil {
+		return puts, err
+	}
+	status, text := clustertest.Send(http.MethodPost, c.pickAddress(), target, string(body))
+	var reply struct {
+		Answers []struct{ Error json.RawMessage }
+	}
+	if status != http.StatusOK || json.Unmarshal([]byte(text), &reply) != nil || len(reply.Answers) != len(puts) {
+		return puts, fmt.Errorf("a batch has failed: %d %.500s", status, text)
+	}
+	for i, answer := range reply.Answers {
+		if answer.Error != nil {
+			failed, err = append(failed, puts[i]), fmt.Errorf("put %s: %s", puts[i].Put, answer.Error)
+		}
+	}
+	return failed, err
 }
 
 // cost is the CPU time of all nodes, and the elapsed time, divided by the number of operations.
@@ -197,6 +237,9 @@ func (c *cluster) measure(count int, do func(i int) error) cost {
 		c.T.Fatal(err)
 	}
 	elapsed := time.Since(began)
+	if repeated := c.repeated.Swap(0); repeated > 0 {
+		c.T.Logf("%d repeated requests, beside %d first attempts, count toward the next figure", repeated, count)
+	}
 	return cost{(c.readCPU() - before) / time.Duration(count), elapsed / time.Duration(count)}
 }
 
@@ -249,5 +292,6 @@ func (c *cluster) compare(what string, measured, baseline cost) {
 }
 
 func (c *cluster) printf(format string, args ...any) {
+	c.T.Helper()
 	c.T.Logf("%v: figure: %s", time.Since(c.began).Round(time.Second), fmt.Sprintf(format, args...))
 }
