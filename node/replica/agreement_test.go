@@ -70,7 +70,7 @@ func (r *testReplica) compareReaders(c *coordinator.Coordinator, k kv.Key, recor
 	want := len(read.Values)
 	queryAgrees := slices.ContainsFunc(read.Values, func(v coordinator.Value) bool { return bytes.Equal(v.Data, query.Own.Data) })
 	if !query.Own.Exists {
-		// docs/guarantees.md allows a query to overlook the siblings that outlive an expired value.
+		// These values have the TTL of release 0.8, whose remaining siblings a query may overlook: see "Expiry" in docs/reference/http.md.
 		hasExpired := func(v kv.Version) bool { return v.Value.Kind == kv.KindValue && v.Value.Expired(now) }
 		queryAgrees = want == 0 || (policy == bucket.Siblings && slices.ContainsFunc(record.Live, hasExpired))
 	}

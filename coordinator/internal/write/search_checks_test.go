@@ -68,7 +68,8 @@ func (s *search) checkDelete(h *history) {
 	}
 	listData := func(r replica, at time.Time) set { return s.view(r, at).shown | s.viewItems(r, at) }
 	left := listData(after, now) & listData(before, now)
-	// Only an expiry of the whole key is certain to stay without a majority, or beside another value: see docs/guarantees.md.
+	// Only an expiry of the whole key is certain to stay without a majority, or beside another value.
+	// See "Expiry" in docs/reference/http.md, and "Deletes and expiries" in kv/DESIGN.md.
 	if before.own.Told() != 0 || (w.kind.hasMajority() && s.view(after, now).stored == 0 && before.own.End() != 0) {
 		extended := listData(after, later) &^ listData(before, later)
 		s.require(extended&h.listMajorityWrites(w.after) == 0, "a delete extends the life of what it leaves", h, after)
