@@ -6,6 +6,8 @@ import (
 	"cmp"
 	"slices"
 	"strings"
+
+	"github.com/starling-kv/starling/internal/base/shell"
 )
 
 // Scope says where a setting's value applies.
@@ -26,7 +28,7 @@ type Declaration struct {
 	Risk string
 	// DefaultsTo names the setting from which a shared setting takes its default.
 	DefaultsTo string
-	// Command changes a fixed setting in a running cluster, if that is possible. It may contain NODE and VALUE.
+	// Command changes a fixed setting in a running cluster, if that is possible. It may contain %s for the node, and VALUE.
 	Command string
 }
 
@@ -57,8 +59,8 @@ var All = append([]Declaration{
 	{Name: "bootstrap", Scope: Fixed},
 	{Name: "expect", Scope: Fixed},
 	{Name: "partitions", Scope: Fixed},
-	{Name: "zone", Scope: Fixed, Command: "starling cluster set NODE --zone=VALUE"},
-	{Name: "weight", Scope: Fixed, Command: "starling cluster set NODE --weight=VALUE"},
+	{Name: "zone", Scope: Fixed, Command: "starling cluster set %s --zone=VALUE"},
+	{Name: "weight", Scope: Fixed, Command: "starling cluster set %s --weight=VALUE"},
 	{Name: "access", Scope: Fixed, Command: "starling access open or starling access close"},
 }, declareLocal(
 	"config", "dir", "shutdown-delay",
@@ -93,7 +95,11 @@ func (d Declaration) SuggestRemedy(node, value string) string {
 	if d.Command == "" {
 		return "restore the setting, which cannot change in an existing cluster"
 	}
-	return "restore the setting, or run " + strings.NewReplacer("NODE", node, "VALUE", value).Replace(d.Command)
+	command := strings.Replace(d.Command, "VALUE", shell.Quote(value), 1)
+	if strings.Contains(d.Command, "%s") {
+		command = shell.Command(command, node)
+	}
+	return "restore the setting, or run " + command
 }
 
 // Values holds settings by name. A setting that does not apply is absent, as are the Redis settings without a Redis port.

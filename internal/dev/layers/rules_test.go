@@ -43,7 +43,7 @@ var lowInternal = []layer{
 	{path: "internal/dev/sampledata", rank: 0},
 	{path: "internal/dev/docstest", rank: 0},
 	{path: "internal/auth/bearer", rank: 0},
-	{path: "internal/auth/secretfile", rank: 0},
+	{path: "internal/auth/secretfile", rank: 5},
 	{path: "internal/diagnostics/background", rank: 5},
 	{path: "internal/netio/tlsport", rank: 10},
 	{path: "internal/netio/listener", rank: 10},

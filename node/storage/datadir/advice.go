@@ -9,6 +9,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage/engine"
 )
@@ -61,7 +62,7 @@ func permissionAdvice(dir string, user, group int) string {
 	}
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
 		return fmt.Sprintf("the node runs as user %d: as root, create the directory with install -d -m 700 -o %d -g %d %s",
-			user, user, group, dir)
+			user, user, group, shell.Quote(dir))
 	}
-	return fmt.Sprintf("the node runs as user %d: as root, give it ownership with chown -R %d:%d %s", user, user, group, dir)
+	return fmt.Sprintf("the node runs as user %d: as root, give it ownership with chown -R %d:%d %s", user, user, group, shell.Quote(dir))
 }

@@ -18,7 +18,7 @@ var (
 
 func TestSecret(t *testing.T) {
 	secretFile := func(text string, mode os.FileMode) string {
-		path := filepath.Join(t.TempDir(), "secret")
+		path := filepath.Join(t.TempDir(), "my secret")
 		if err := errors.Join(os.WriteFile(path, []byte(text), mode), os.Chmod(path, mode)); err != nil {
 			t.Fatal(err)
 		}
@@ -35,7 +35,7 @@ func TestSecret(t *testing.T) {
 		{"none", "", "", "openssl rand -hex 32"},
 		{"both", "/s", testSecret, "keep one"},
 		{"world-readable file", secretFile(testSecret, 0o444), "", "(mode 0444): run chmod o-rw"},
-		{"world-writable file", secretFile(testSecret, 0o602), "", "chmod o-rw"},
+		{"world-writable file", secretFile(testSecret, 0o602), "", "/my secret', or mount"},
 		{"file that the chart mounts", secretFile(testSecret, 0o440), "", ""},
 		{"short", "", testSecret[:62], "31 bytes but needs at least 32"},
 		{"empty", secretFile("\n", 0o600), "", "there is no secret"},
