@@ -52,14 +52,15 @@ func (p *console) pressToClose(selector string) {
 }
 
 func checkJSONMerge(c *devCluster, p *console) {
-	const milk, tea = `{"id":9007199254740993,"item":"milk"}`, `{"item": "tea", "id": 9007199254740993}`
+	const milk = `{"id":9007199254740993,"items":["eggs","milk"],"ship_to":"12 Harbor Road"}`
+	const tea = `{"ship_to": "12 Station Road", "items": ["eggs", "tea"], "id": 9007199254740993}`
 	for _, value := range []string{milk, tea} {
 		c.post("/v1/batch", fmt.Sprintf(`{"requests":[{"put":"carts/ann","value":%q,"content_type":"application/json"}]}`, value))
 	}
 	p.run(`location.hash = "#/data/carts"`)
 	p.press(`#keys a[href="#/siblings/carts/ann"]`)
-	p.await("only the differences are marked", time.Minute,
-		`[...document.querySelectorAll("mark")].map((m) => m.textContent).sort().join() === "milk,tea"`)
+	p.awaitMarks("tea,milk,Station,Harbor")
+	p.screenshot("merge")
 	p.replaceText("textarea", "{", "{{")
 	p.press("[data-op=store]:enabled")
 	p.awaitText(".editor .notice", "not valid JSON")

@@ -68,6 +68,7 @@ func checkSlowReplica(c *devCluster, p *console) {
 	p.awaitText(".copies", "version vector entry n1")
 	p.awaitText(".copies", "version vector entry n2")
 	c.expectBody("/v1/kv/carts/ann", "tea")
+	p.await("the toast is gone", time.Minute, `!document.querySelector("#toast.shown")`)
 	p.screenshot("trace-write")
 	p.do(chromedp.EmulateViewport(390, 900))
 	p.await("the page fits a phone", 20*time.Second, `document.documentElement.scrollWidth <= 390`)

@@ -33,6 +33,8 @@ func TestConsoleViews(t *testing.T) {
 	checkAddresses(c, p)
 	checkOddAddresses(c, p)
 	checkIndexes(c, p)
+	checkDataCommands(c, p)
+	checkRemedyCommands(p)
 	checkProgress(p)
 	checkConsoleCommand(c, p)
 	checkInvalidToken(c, p)
@@ -227,6 +229,7 @@ func checkIndexes(c *devCluster, p *console) {
 
 // checkProgress edits the node's responses, because a small cluster finishes a build or a rebuild between two polls.
 func checkProgress(p *console) {
+	p.open("#/data/people~tag")
 	p.run(`const send = fetch; window.fetch = async (path, options) => {
 		const body = await (await send(path, options)).json();
 		if (path.endsWith("/indexes")) Object.assign(body.indexes[0], { ready: false, progress: 0.425 });

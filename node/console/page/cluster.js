@@ -6,6 +6,7 @@ import { compareNames, nodeStatus, replicaCounts, findingsOf, clusterHealth, des
 import { buildLinkCard } from './links.js';
 import { decodeName } from './names.js';
 import { buildRebuildCard } from './rebuild.js';
+import { formatRemedy } from './remedy.js';
 import { resourcesCard } from './resources.js';
 import { ring } from './ring.js';
 import { getParam, setParams } from './route.js';
@@ -52,11 +53,6 @@ function roundTripCard(nodes) {
   return h('section', { class: 'card', id: 'round-trips' },
     h('h2', {}, 'Round trips between zones'),
     table(['Zones', 'Round trip'], nodes.round_trips.map((r) => [`${r.from || '(no zone)'} and ${r.to}`, latency(r.seconds)])));
-}
-
-// formatRemedy formats the starling commands in a remedy as code. A command ends where the sentence continues.
-function formatRemedy(text) {
-  return text.split(/(starling [a-z].*?)(?=[,;:] | (?:has|in|shows|when|with) |$)/).map((part, i) => (i % 2 ? h('code', {}, part) : part));
 }
 
 function findingsCard(nodes) {
