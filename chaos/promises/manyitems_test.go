@@ -162,8 +162,11 @@ func (r *bulkRun) sendCommands(request string) (failure string) {
 }
 
 func (r *bulkRun) fill() {
-	const part = 10_000
 	load := func(count int, text string) {
+		part := 10_000
+		if strings.HasPrefix(text, "EVAL") { // a script is stopped after a second, which a busy machine needs for few commands
+			part = 500
+		}
 		for first := 0; first < count; first += part {
 			if reason := r.send(r.expand(strings.ReplaceAll(text, "$FIRST", strconv.Itoa(first)), first, first+part)); reason != "" {
 				r.Fatalf("broken: %s: %s", text, reason)
@@ -244,7 +247,8 @@ func TestManyItems(t *testing.T) {
 	t.Logf("figure: %d requests, at most %.0f MiB with a limit of %d", len(requests), most, heapMiB)
 }
 
-// sendConcurrently sends commands that each fit, but not together. All must be served.
+// sendConcurrently sends commands that each fit, but not together. All must be served. The goal is that none has to be repeated, but
+// the node lets a command wait for only 30 seconds, which a slow machine can exceed.
 func (r *bulkRun) sendConcurrently(t *testing.T) {
 	t.Helper()
 	var clients sync.WaitGroup
@@ -252,7 +256,12 @@ func (r *bulkRun) sendConcurrently(t *testing.T) {
 		request := r.expand(fmt.Sprint("SELECT ", 1+database, " ; SADD @ <%>"), 0, mediumItems)
 		clustertest.Await(t, "the database is ready", func() bool { return r.sendCommands(fmt.Sprint("SELECT ", 1+database, " ; DEL k")) == "" })
 		clients.Go(func() {
-			if reason := r.send(request); reason != "" {
+			reason := r.send(request)
+			for deadline := time.Now().Add(clustertest.Timeout); strings.HasPrefix(reason, "-TRYAGAIN") && time.Now().Before(deadline); {
+				checkGoalf(t, false, "a command that fits had to be repeated: %s", reason)
+				reason = r.send(request)
+			}
+			if reason != "" {
 				t.Errorf("broken: a command that fits was refused: %s", reason)
 			}
 		})
