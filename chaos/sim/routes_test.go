@@ -118,7 +118,8 @@ func listRouteCases() []routeCase {
 			`POST /batch < {"atomic": true, "requests": [{"get": "$key"}, {"get": "$other"}]}`,
 		}},
 		{name: "patch", only: "homes", before: []string{"PUT /kv/$key < {}"}, requests: []string{`PATCH /kv/$key < {"a": 1}`}},
-		// Without homes, a delete by prefix waits for every replica that responds to pings, because any of them may have a key alone.
+		// Without homes, a delete by prefix waits for every replica that responds to pings, because any of them may hold
+		// the only copy of a key.
 		{name: "delete by prefix", only: "homes", before: old, requests: []string{"DELETE /kv/$bucket?prefix=$name"}},
 		{name: "old keys", before: old, requests: []string{list, list + "&include=metadata", list + "&include=values"}},
 		{name: "new keys", requests: []string{put, `POST /set/$other < {"add": ["a"]}`, list, list + "&include=values&order=desc"}},

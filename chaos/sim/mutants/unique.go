@@ -7,8 +7,10 @@ func uniqueBugs() []plantedBug {
 	const oneHolder = "no two keys of a group share a value"
 	exhaustive, stale := site{"./coordinator/internal/home", "TestSearchUniqueIndex"}, byScene("TestUniqueIndexAtStaleHome")
 	return []plantedBug{
-		exhaustive.plant("unique: a later expiry is no claim", oneHolder, claims, "end > before[v] {", "end > 0 && before[v] == 0 {"),
-		exhaustive.plant("unique: the keys of one step are not compared", oneHolder, claims, "len(c.holders[v]) == 1 &&", "len(c.holders[v]) > 0 &&"),
+		exhaustive.plant("unique: a write that extends a TTL is not checked", oneHolder, claims,
+			"end > before[v] {", "end > 0 && before[v] == 0 {"),
+		exhaustive.plant("unique: the keys of one step are not compared", oneHolder, claims,
+			"len(c.holders[v]) == 1 &&", "len(c.holders[v]) > 0 &&"),
 		byScene("TestUniqueValueHasOneWinner").plant("unique: a claim does not lock its group", oneHolder,
 			check, "case !hr.tryLockGroup():", "case false:"),
 		stale.plant("unique: only the home's entries count", oneHolder, check, "var entries []list.MergedName",
