@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+
+	"github.com/starling-kv/starling/internal/base/linescan"
 )
 
 const (
@@ -48,8 +50,7 @@ type Reader struct {
 
 // NewReader reads the header of a file.
 func NewReader(in io.Reader) (*Reader, error) {
-	r := &Reader{in: bufio.NewScanner(in)}
-	r.in.Buffer(nil, MaxLineBytes)
+	r := &Reader{in: linescan.New(in, "\n", MaxLineBytes)}
 	b, err := r.readText()
 	if errors.Is(err, io.EOF) {
 		return nil, errors.New("the input is empty: check that starling export succeeded")

@@ -26,6 +26,7 @@ var lowInternal = []layer{
 	{path: "internal/base/writeclock", rank: 0},
 	{path: "internal/base/duration", rank: 0, pure: true},
 	{path: "internal/base/jsontext", rank: 0, pure: true},
+	{path: "internal/base/linescan", rank: 0, pure: true},
 	{path: "internal/base/shell", rank: 0, pure: true},
 	{path: "internal/base/splitmix", rank: 0, pure: true},
 	{path: "internal/dev/devcontrol", rank: 0},

@@ -11,6 +11,8 @@ import (
 	"regexp"
 	"strings"
 	"unicode"
+
+	"github.com/starling-kv/starling/internal/base/linescan"
 )
 
 const (
@@ -45,18 +47,7 @@ func scanLines(in io.Reader, head []byte) *bufio.Scanner {
 	if firstLineEndsWithCR.Match(head) {
 		breaks = "\r\n"
 	}
-	lines := bufio.NewScanner(in)
-	lines.Buffer(nil, maxRecordBytes)
-	lines.Split(func(data []byte, atEOF bool) (int, []byte, error) {
-		if n := bytes.IndexAny(data, breaks) + 1; n > 0 {
-			return n, data[:n], nil
-		}
-		if atEOF && len(data) > 0 {
-			return len(data), data, nil
-		}
-		return 0, nil, nil
-	})
-	return lines
+	return linescan.New(in, breaks, maxRecordBytes)
 }
 
 // scanner reads records. It collects the lines of each one before it calls encoding/csv, which by itself would neither
