@@ -13,8 +13,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 
 	"github.com/valyala/fasthttp"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/scan"
@@ -37,7 +39,7 @@ type Queues interface {
 	BuildQueue(ctx context.Context, key kv.Key, clock *kv.Clock, lines []*exportfile.Line) ([]kv.Op, error)
 }
 
-// Service handles exports and imports. All fields are required and must not change once it serves requests.
+// Service handles exports and imports. All exported fields are required and must not change once it serves requests.
 type Service struct {
 	Server  *httpd.Server
 	KV      data.KV
@@ -45,8 +47,11 @@ type Service struct {
 	Clock   *kv.Clock
 	Buckets func() bucket.Table
 	Keys    wholekey.Writer
-	// HeapBytes is the heap limit of the process, of which an import may use half. Zero means no limit.
+	// HeapBytes is the heap limit of the process, of which all imports together may use half. Zero means no limit.
 	HeapBytes int
+
+	createMemory sync.Once
+	memory       *semaphore.Weighted // see [Service.awaitMemory]
 }
 
 // Routes returns the routes that the service handles, with the role that each method requires.

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/valyala/fasthttp"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/starling-kv/starling/coordinator/wholekey"
 	"github.com/starling-kv/starling/internal/base/jsontext"
@@ -85,6 +86,11 @@ func (s *Service) serveImport(x *httpd.Exchange) error {
 	if err := x.AwaitKeys(count, schema.TransferTimeout/2); err != nil {
 		return err
 	}
+	release, err := s.awaitMemory(ctx, body)
+	if err != nil {
+		return err
+	}
+	defer release()
 	if _, err := s.Server.Enter(x.User(), 0); err != nil {
 		return err
 	}
@@ -122,7 +128,25 @@ const (
 	parsedElementBytes = 256
 	itemBytes          = 800
 	listElementBytes   = 64
+	// bodyCopies is how many copies of a request's text exist while it is decoded and committed.
+	bodyCopies = 5
+	// maxMemoryWait leaves an import time to run, even after it has waited for its token's rate.
+	maxMemoryWait = schema.TransferTimeout / 4
 )
+
+// awaitMemory waits until the other imports leave enough memory to parse and write a body. They share half of the heap, and a
+// request that may need more runs alone. The estimate takes every comma for an item, because counting the items needs that memory.
+func (s *Service) awaitMemory(ctx context.Context, body []byte) (release func(), err error) {
+	limit := int64(s.HeapBytes / 2)
+	s.createMemory.Do(func() { s.memory = semaphore.NewWeighted(limit) })
+	needed := min(bodyCopies*int64(len(body))+itemBytes*int64(bytes.Count(body, []byte(","))), limit)
+	ctx, cancel := context.WithTimeout(ctx, maxMemoryWait)
+	defer cancel()
+	if s.memory.Acquire(ctx, needed) != nil {
+		return nil, httpd.Overloaded("other imports use the node's memory")
+	}
+	return func() { s.memory.Release(needed) }, nil
+}
 
 var errTooManyItems = &kv.Error{
 	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,

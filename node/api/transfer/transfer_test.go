@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -74,6 +75,40 @@ func TestImportStaysWithinMemory(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+}
+
+func TestImportsShareMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &Service{HeapBytes: 144 << 20}
+		for name, c := range map[string]struct {
+			body       string
+			concurrent int
+		}{
+			"a value of 4 MiB":  {strings.Repeat("a", 4<<20), 3},
+			"a value of 16 MiB": {strings.Repeat("a", 16<<20), 1},
+			"40,000 items":      {strings.Repeat(`"a",`, 40_000), 2},
+		} {
+			var running []func()
+			for len(running) < 10 {
+				release, err := s.awaitMemory(t.Context(), []byte(c.body))
+				if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeOverloaded {
+					break
+				}
+				running = append(running, release)
+			}
+			if len(running) != c.concurrent {
+				t.Fatalf("%s: %d imports run concurrently, want %d", name, len(running), c.concurrent)
+			}
+			time.AfterFunc(maxMemoryWait/2, running[0])
+			var err error
+			if running[0], err = s.awaitMemory(t.Context(), []byte(c.body)); err != nil {
+				t.Fatalf("%s: a waiting import did not get the released memory: %v", name, err)
+			}
+			for _, release := range running {
+				release()
+			}
+		}
+	})
 }
 
 // failingNode has no keys, and refuses all writes.
