@@ -150,7 +150,7 @@ var standbyFeatures = []struct{ name, writes, read, want string }{
 	{"a bucket's n", "bucket set two --n 2; put two/k double --w all", "get two/k --r all", "double"},
 	{"garbage collection", "bucket set gc --reap-after 10m --replicas-only", "export gc", `"replicas_only":true`},
 	{"limits", "bucket set small --max-value 4 --max-siblings 2", "put small/k 12345", "too_large"},
-	{"quotas", "put full/k 0123456789abcdef; bucket set full --quota 10", "put full/more v", "quota"},
+	{"quotas", "put full/k 0123456789abcdef; bucket set full --quota 10B", "put full/more v", "quota"},
 	{"policy changes", "bucket set changed --max-siblings 9; bucket set changed --policy lww", "export changed", `"lww"`},
 	{"deleted buckets", "bucket delete gone --with-keys --yes", "get gone/k", "not_found"},
 	{"locks", "put locks/k ann --exclusive --ttl 1h", "put locks/k bob --exclusive", "precondition"},

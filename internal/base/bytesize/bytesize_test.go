@@ -12,3 +12,16 @@ func TestCommaSeparatesOnlyThousands(t *testing.T) {
 		}
 	}
 }
+
+func TestSizeNeitherVanishesNorOverflows(t *testing.T) {
+	for text, want := range map[string]uint64{"0": 0, "0.0GB": 0, "1B": 1, "0.5KiB": 512, "4294967297": 1<<32 + 1, "7EiB": 7 << 60} {
+		if got, err := Parse(text); got != want || err != nil {
+			t.Errorf("%s: got %d, %v, want %d", text, got, err, want)
+		}
+	}
+	for _, text := range []string{"", "GiB", "0.5", "0.1B", "0.0001kB", "8EiB", "18014398509481985kb", "18446744073709551617"} {
+		if got, err := Parse(text); err == nil {
+			t.Errorf("%q is accepted as %d", text, got)
+		}
+	}
+}

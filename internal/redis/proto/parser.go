@@ -118,7 +118,8 @@ func (p *Parser) readArgument(b []byte) (bool, error) {
 			return false, protocolError("invalid bulk length")
 		}
 		if p.argLength = n; n > p.Limits.ArgBytes || p.size+n > p.Limits.CommandBytes {
-			p.rejectf("an argument may have at most %d bytes, and a command %d: split the value over several keys",
+			p.rejectf("an argument may have at most %d bytes, and a command %d: split the value over several keys, "+
+				"or raise max-value or redis-memory",
 				p.Limits.ArgBytes, p.Limits.CommandBytes)
 		}
 	}

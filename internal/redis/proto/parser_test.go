@@ -68,7 +68,8 @@ func TestParser(t *testing.T) {
 		},
 		{
 			"too long an argument", "*2\r\n$3\r\nGET\r\n$5\r\nabcde\r\n*1\r\n$4\r\nPING\r\n", few,
-			[]string{"ERR an argument may have at most 4 bytes, and a command 6: split the value over several keys", `"PING"`},
+			[]string{"ERR an argument may have at most 4 bytes, and a command 6: split the value over several keys, " +
+				"or raise max-value or redis-memory", `"PING"`},
 		},
 		{
 			"too many arguments", "*4\r\n$1\r\na\r\n$1\r\nb\r\n$1\r\nc\r\n$1\r\nd\r\n*1\r\n$4\r\nPING\r\n", few,

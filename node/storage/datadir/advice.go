@@ -44,7 +44,7 @@ func AddAdvice(dir string, err error) error {
 	case CausedBy(err, syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM):
 		advice = OpenFilesAdvice
 	case errors.Is(err, engine.ErrDiskFull), CausedBy(err, syscall.ENOSPC, syscall.EDQUOT):
-		advice = "free some space outside this directory, or move it to a larger disk"
+		advice = "free some space outside this directory, move it to a larger disk, or lower min-free if you have set it"
 	case errors.Is(err, ErrIncomplete):
 		advice = "mount all file systems of the directory and restore any files that were moved; if they are lost, " + kv.KeepDirectory
 	case errors.Is(err, engine.ErrCorrupt):

@@ -187,6 +187,9 @@ func newParser(ctx context.Context, env *base.Env, c *commandLine, options ...ko
 		_, err := newParser(ctx, env, &all).Parse(args)
 		return &all.Serve, err
 	}
+	for kind := reflect.Int; kind <= reflect.Uint64; kind++ {
+		options = append(options, kong.KindMapper(kind, kong.MapperFunc(base.DecodeInteger)))
+	}
 	k, err := kong.New(c, append(options,
 		kong.Name("starling"), kong.Description(description), servecmd.FlagDefaults(), commandGroups, flagGroups,
 		kong.ConfigureHelp(kong.HelpOptions{Compact: true, NoExpandSubcommands: true, WrapUpperBound: 100}),

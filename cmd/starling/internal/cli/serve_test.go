@@ -251,11 +251,14 @@ func TestServeRefuses(t *testing.T) {
 		{"a negative tombstone age", []string{file("reap-after = -5\n")}, "--reap-after cannot be negative"},
 		{"a negative collection interval", []string{"--reap-every=-1m"}, "--reap-every cannot be negative"},
 		{"a negative scrub interval", []string{"--scrub-every=-1h"}, "use at least 1s"},
-		{"a negative Redis connection limit", []string{"--redis-connections=-1"}, "cannot be negative"},
+		{"a negative Redis connection limit", []string{"--redis-connections=-1"}, "--redis-connections"},
+		{"a Redis connection limit that overflows", []string{"--redis-connections=9223372036854775807"}, "--redis-connections"},
 		{"a zero in a file", []string{file("reap-after = 0\n")}, "--reap-after cannot be negative or 0"},
 		{"a size", []string{"--max-value=big"}, "invalid size"},
 		{"a size without a unit", []string{file("redis-memory = 64\n")}, "write 64MiB, or 64B"},
-		{"a fraction without a unit", []string{"--memory-limit=0.5"}, "has no unit"},
+		{"a fraction without a unit", []string{"--memory-limit=1.5"}, "has no unit"},
+		{"a size that rounds to no limit", []string{"--memory-limit=0.1B"}, "from 1B"},
+		{"a size that overflows", []string{"--redis-memory=8EiB"}, "less than 8EiB"},
 		{"no weight", []string{"--weight=0"}, "--weight must be at least 1"},
 		{"a variable in a path", []string{file("dir = '${DATA}/n1'\n")}, "--dir: ${DATA} is not expanded"},
 		{"a variable without braces", []string{"--dir", "/srv/$USER/n1"}, "$USER is not expanded"},
@@ -292,6 +295,24 @@ func TestServeRefuses(t *testing.T) {
 	t.Setenv("STARLING_WEIGHT", "much")
 	if got, r := parseServe(t, "--name=n", "--dir=/d"); got != nil || r.code != base.ExitUsage || !strings.Contains(r.err, "STARLING_WEIGHT") {
 		t.Errorf("a bad variable: %+v", r)
+	}
+}
+
+func TestLeadingZerosAreNotOctal(t *testing.T) {
+	t.Setenv("STARLING_SECRET", testSecret)
+	t.Setenv("STARLING_WEIGHT", "0100")
+	got, r := parseServe(t, "--name=010", "--dir=/d", "--default-n", "010", "--expect=09")
+	if got == nil || got.Name != "010" || got.Weight != 100 || got.Defaults.N != 10 || got.Expect != 9 {
+		t.Errorf("got %+v, %+v", got, r)
+	}
+}
+
+func TestSmallQuotaNeedsUnit(t *testing.T) {
+	for size, want := range map[string]string{"10": "write 10MiB, or 10B", "0.5": "invalid size"} {
+		_, err := quietParser(t, new(commandLine)).Parse([]string{"bucket", "set", "b", "--quota", size})
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("--quota %s: %v, want %q", size, err, want)
+		}
 	}
 }
 

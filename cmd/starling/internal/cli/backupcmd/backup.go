@@ -440,7 +440,7 @@ func explainFailures(got repository.RestoreResult) error {
 	if len(got.Failed) == 0 {
 		return nil
 	}
-	remedy := "run the same command again once the cluster is healthy"
+	remedy := "correct the listed failures, and run the same command again once the cluster is healthy"
 	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return client.CodeOf(f.Err) == kv.CodeTaken }) {
 		remedy = "change the keys that hold the same unique values, or drop the index with starling index drop, and run the same command again"
 	}

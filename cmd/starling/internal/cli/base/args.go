@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
+	"regexp"
 	"strings"
 	"time"
 
@@ -63,6 +64,20 @@ func DecodePath(ctx *kong.DecodeContext, target reflect.Value) error {
 		target.SetString(kong.ExpandPath(path))
 	}
 	return nil
+}
+
+var (
+	leadingZeros   = regexp.MustCompile(`^([+-]?)0+(\d)`)
+	defaultMappers = kong.NewRegistry().RegisterDefaults()
+)
+
+// DecodeInteger is the kong mapper for integers. Kong's own would read 010 as the octal number 8.
+func DecodeInteger(ctx *kong.DecodeContext, target reflect.Value) error {
+	if leadingZeros.MatchString(ctx.Scan.Peek().String()) {
+		token := ctx.Scan.Pop()
+		ctx.Scan.PushTyped(leadingZeros.ReplaceAllString(token.String(), "$1$2"), token.Type)
+	}
+	return defaultMappers.ForValue(target).Decode(ctx, target)
 }
 
 // DecodeDuration is the kong mapper for [time.Duration]. It accepts the forms that [ParseDuration] does.

@@ -3,7 +3,6 @@ package datacmd
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"strconv"
 	"strings"
 	"time"
@@ -167,14 +166,11 @@ type bucketSetCmd struct {
 // quotaSize is the value of --quota, in bytes.
 type quotaSize uint64
 
-// UnmarshalText reads a number with or without a unit. Empty text means no quota.
+// UnmarshalText reads a number with a unit, or a large number of bytes. Empty text means no quota.
 func (s *quotaSize) UnmarshalText(b []byte) error {
-	n, err := bytesize.Parse(cmp.Or(string(b), "0"))
-	if err != nil {
-		return fmt.Errorf("invalid size %q: use a form such as 500MiB or 1.5GB, or 0 for no quota", b)
-	}
+	n, err := bytesize.ParseFlag(cmp.Or(string(b), "0"))
 	*s = quotaSize(n)
-	return nil
+	return err
 }
 
 // Help returns the long description that --help prints for the command.

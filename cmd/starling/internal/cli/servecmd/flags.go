@@ -72,7 +72,7 @@ type redisFlags struct {
 
 	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for Redis databases 0, 1 and so on. Default: the buckets above."`
 	RedisDurability  string   `enum:",sync,async" default:"" help:"Durability for Redis clients: sync or async. Default: --durability."`
-	RedisConnections int      `default:"10000" help:"Maximum number of Redis connections to this node."`
+	RedisConnections uint32   `default:"10000" help:"Maximum number of Redis connections to this node."`
 
 	RedisAdvertiseHost string `placeholder:"HOST" help:"Host at which Sentinel and cluster clients reach this node. Default: automatic."`
 	RedisSentinel      string `placeholder:"HOST:PORT" help:"Address of a separate Sentinel port, in standalone mode. Default: off."`

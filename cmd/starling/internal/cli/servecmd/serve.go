@@ -3,12 +3,10 @@ package servecmd
 import (
 	"context"
 	"errors"
-	"fmt"
 	"runtime"
 	"strings"
 	"sync"
 	"time"
-	"unicode"
 
 	"github.com/alecthomas/kong"
 	"github.com/coreos/go-systemd/v22/daemon"
@@ -319,7 +317,7 @@ func (c *ServeCmd) checkRanges() error {
 // redisSettings converts the --redis flags to the settings of the Redis port.
 func (c *ServeCmd) redisSettings() (node.RedisSettings, error) {
 	s := node.RedisSettings{
-		Listen: c.Redis, Buckets: c.RedisBuckets, Connections: c.RedisConnections, HeldBytes: int(c.RedisMemory),
+		Listen: c.Redis, Buckets: c.RedisBuckets, Connections: int(c.RedisConnections), HeldBytes: int(c.RedisMemory),
 		Mode: redis.Mode(c.RedisMode), SentinelName: c.RedisSentinelName, SentinelListen: c.RedisSentinel, AdvertiseHost: c.RedisAdvertiseHost,
 	}
 	if c.ReapAfter == nil {
@@ -344,20 +342,11 @@ func (c *ServeCmd) redisSettings() (node.RedisSettings, error) {
 // byteSize is a number of bytes, written as 4MiB or 1048576.
 type byteSize uint64
 
-// minBareSize is the smallest size other than 0 that needs no unit. A smaller number is probably meant as MiB or GiB.
-const minBareSize = 1 << 20
-
 // UnmarshalText reads a number with a unit, or a large number of bytes.
 func (s *byteSize) UnmarshalText(b []byte) error {
-	n, err := bytesize.Parse(string(b))
-	if err != nil {
-		return fmt.Errorf("invalid size %q: use a form such as 1048576, 512KiB or 4MiB", b)
-	}
-	if text := strings.TrimSpace(string(b)); text != "0" && n < minBareSize && !strings.ContainsFunc(text, unicode.IsLetter) {
-		return fmt.Errorf("the size %s has no unit: write %[1]sMiB, or %[1]sB if you mean bytes", text)
-	}
+	n, err := bytesize.ParseFlag(string(b))
 	*s = byteSize(n)
-	return nil
+	return err
 }
 
 // delayShutdown returns a context that is canceled the given delay after ctx is. The caller must call stop
