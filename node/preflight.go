@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -49,6 +50,12 @@ func Preflight(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Findin
 		found = append(found, cannotStart(err))
 	}
 	return found
+}
+
+// CheckRestart performs those checks of [Preflight] that need neither the ports nor the store, so it works while the node runs.
+func CheckRestart(cfg Config) error {
+	_, err := cfg.withDefaults()
+	return cmp.Or(err, checkNoHardLinks(cfg.Dir))
 }
 
 func cannotStart(err error) doctor.Finding {

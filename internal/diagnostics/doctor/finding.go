@@ -35,10 +35,8 @@ type Finding struct {
 	Text   string `json:"text"`
 	Remedy string `json:"remedy,omitempty"`  // action to take or command to run
 	Row    Row    `json:"runbook,omitempty"` // the row of docs/runbook.md that explains the problem
-	// Command is a shell command that carries out the remedy. Only the check before a rollback gives one.
+	// Command is a shell command that carries out the remedy. Only the checks before an upgrade give one.
 	Command string `json:"command,omitempty"`
-	// Node is set if the remedy must be carried out on that node's machine.
-	Node string `json:"node,omitempty"`
 }
 
 // String returns the finding as one line.
@@ -111,7 +109,7 @@ const (
 	SettingIgnored   Row = "setting-ignored"
 	ZoneMissing      Row = "zone-missing"
 	MixedReleases    Row = "mixed-releases"
-	LockedOut        Row = "locked-out"
+	BeforeUpgrade    Row = "before-upgrade"
 	OpenFiles        Row = "open-files"
 	Memory           Row = "memory"
 	SlowRequests     Row = "slow-requests"
@@ -140,7 +138,7 @@ const (
 var Rows = []Row{
 	DataLost, FilesLost,
 	RequestsRefused, RequestsFail, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, NodeLate, DiskLost,
-	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases, LockedOut,
+	NotReached, OtherSecret, OtherDefaultN, SettingsDiffer, SettingIgnored, ZoneMissing, MixedReleases, BeforeUpgrade,
 	OpenFiles, Memory, SlowRequests, RedisConnections, HomeChanges, DiskSlow, DiskVolatile, CatchingUp, Quarantine,
 	Clocks, Hints, ReplicasDiffer, DeletesWait, JobFails, Backup, RestorePoint, Standby, Link, TokenExpires, Siblings, Quota,
 	UniqueIndex,

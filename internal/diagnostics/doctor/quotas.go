@@ -22,7 +22,7 @@ func (e *examination) checkQuotas() {
 			switch {
 			case q.Suspended != "" && !isSuspended:
 				isSuspended = true
-				e.addf(Warn, Quota, "bring all nodes up, with this release", "%s may not be enforcing quotas: %s", n.Name, q.Suspended)
+				e.addf(Warn, Quota, "bring all nodes up", "%s may not be enforcing quotas: %s", n.Name, q.Suspended)
 			case q.Suspended == "" && !isReported[q.Bucket] && 100*q.Used >= quotaWarning*q.Quota:
 				isReported[q.Bucket] = true
 				state := "is near its quota"

@@ -40,3 +40,18 @@ func TestRollbackWarnsOfStrangers(t *testing.T) {
 		}
 	}
 }
+
+func TestNoteChangedFeatures(t *testing.T) {
+	for sample, want := range map[string]string{
+		`starling_http_requests_total{code="412",method="PUT",route="/kv/"} 3`:            "conditional writes",
+		`starling_http_requests_total{code="201",method="POST",route="/tokens/derive"} 1`: "derive tokens",
+		`starling_traces_exported_total 1.5e+06`:                                          "export traces",
+		`starling_http_requests_total{code="412",method="GET",route="/kv/"} 3`:            "",
+		`starling_traces_exported_total 0`:                                                "",
+	} {
+		found := NoteChangedFeatures([]string{"", "starling_backup_whole 1\n" + sample + "\n"})
+		if (len(found) == 0) != (want == "") || len(found) > 0 && !strings.Contains(found[0].Text, want) {
+			t.Errorf("%s: got %v", sample, found)
+		}
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/base"
 	"github.com/starling-kv/starling/cmd/starling/internal/cli/servecmd"
@@ -20,6 +21,8 @@ type DoctorCmd struct {
 
 	BeforeStart bool `excludes:"endpoint" help:"Check this machine and --config before a node starts. Run it as the node's user."`
 	Rollback    bool `excludes:"before-start" help:"List what blocks a rollback to the previous release, and how to clear it."`
+
+	ScanTime time.Duration `default:"5s" excludes:"before-start,rollback" help:"How long to search nodes of 0.8 for keys with a smaller n."`
 
 	configToCheck string
 }
@@ -41,7 +44,7 @@ docs/runbook.md for details. The exit code is 0 if there are no problems, 1 if t
 6 if no node responds.
 
 Before an upgrade, run the new binary with --config on each node's machine. It reports what
-would lock clients out, or keep that node from starting.
+would refuse clients or requests, or keep that node from starting.
 
 With --rollback, FAIL means that something blocks a rollback, or that a node could not be
 checked. WARN names a feature that would stop working, and leaves the exit code at 0. See
@@ -57,6 +60,9 @@ Examples:
 
 // Run diagnoses the running cluster, or checks whether a node could start on this machine.
 func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.ParseFunc) error {
+	if c.ScanTime <= 0 {
+		return base.Usagef("--scan-time cannot be negative or 0: give a duration such as 10m")
+	}
 	if c.BeforeStart {
 		return c.printFindings(env, servecmd.Rehearse(ctx, env, parse, c.configToCheck))
 	}
@@ -65,7 +71,7 @@ func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.Parse
 		if c.Rollback {
 			return c.printFindings(env, []doctor.Finding{doctor.ExplainStandbyRollback()})
 		}
-		return c.printFindings(env, status.Examine())
+		return c.printFindings(env, slices.Concat(c.checkRestart(env, parse), status.Examine()))
 	}
 	if err != nil {
 		return err
@@ -77,9 +83,21 @@ func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.Parse
 	if c.Rollback {
 		return c.printFindings(env, doctor.ExamineRollback(state, env.Now()))
 	}
-	found := slices.Concat(examineUpgrade(ctx, state.Cluster), doctor.Examine(state, env.Now()))
+	var found []doctor.Finding
+	if slices.ContainsFunc(state.Nodes, doctor.AwaitsUpgrade) {
+		found = slices.Concat(c.checkRestart(env, parse), examineUpgrade(ctx, state, c.ScanTime))
+	}
+	found = append(found, doctor.Examine(state, env.Now())...)
 	doctor.Sort(found)
 	return c.printFindings(env, found)
+}
+
+// checkRestart reports what would keep the node of --config from restarting with this release.
+func (c *DoctorCmd) checkRestart(env *base.Env, parse servecmd.ParseFunc) []doctor.Finding {
+	if c.NodeConfig == "" {
+		return nil
+	}
+	return servecmd.CheckRestart(env, parse, c.NodeConfig)
 }
 
 // printFindings prints the doctor's findings, and returns an error if they call for exit code 1.
@@ -87,9 +105,7 @@ func (c *DoctorCmd) printFindings(env *base.Env, found []doctor.Finding) error {
 	err := c.Print(env.Stdout, found, func(p *base.Page) {
 		for _, f := range found {
 			p.Linef("%s", f)
-			if f.Command != "" && f.Node != "" {
-				p.Linef("          %s  # on %s", f.Command, f.Node)
-			} else if f.Command != "" {
+			if f.Command != "" {
 				p.Linef("          %s", f.Command)
 			}
 		}

@@ -40,6 +40,24 @@ func Rehearse(ctx context.Context, env *base.Env, parse ParseFunc, configFile st
 	return found
 }
 
+// CheckRestart reports what this release would do differently with the configuration file and the data directory of a running node.
+func CheckRestart(env *base.Env, parse ParseFunc, configFile string) []doctor.Finding {
+	cfg, err := rehearsalConfig(env, parse, configFile, zap.NewNop())
+	if err == nil {
+		err = node.CheckRestart(cfg)
+	}
+	switch {
+	case err != nil:
+		return []doctor.Finding{{Level: doctor.Warn, Row: doctor.BeforeUpgrade, Text: "this release would not start here: " + err.Error()}}
+	case cfg.Open && cfg.Redis.Listen != "":
+		return []doctor.Finding{{
+			Text:   `note that access = "open" lets other machines use the Redis port without a token`,
+			Remedy: "remove it from " + configFile + " unless you want that",
+		}}
+	}
+	return nil
+}
+
 // rehearsalConfig builds a node's configuration in the same way as starling serve, but writes nothing to
 // disk.
 func rehearsalConfig(env *base.Env, parse ParseFunc, configFile string, log *zap.Logger) (node.Config, error) {
