@@ -159,7 +159,7 @@ type quotaFiller struct {
 }
 
 func (s *soak) startQuota() {
-	s.east.runCommand(fmt.Sprintf("bucket set %s --quota %d", quotaBucket, uploadsInQuota*uploadSize))
+	s.east.runCommand(fmt.Sprintf("bucket set %s --quota %dB", quotaBucket, uploadsInQuota*uploadSize))
 	f := &quotaFiller{roamingClient: s.east.connectWriter(quotaBucket), cycles: s.newProgress("quota cycles")}
 	s.startWorker(200*time.Millisecond, func() {
 		if f.isFull {
