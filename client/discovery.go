@@ -41,6 +41,7 @@ type discoveryState struct {
 	running sync.WaitGroup
 
 	afterFirstCall sync.Once // runs a round for [Client.Call]
+	afterFirstPage sync.Once // starts a round, so that a listing can continue at another node even in the client's first second
 
 	// lastRoster is the most recently received member list. The first list determines the cluster's ID. Later
 	// lists with another ID are ignored, because another cluster may have taken over an address.
@@ -89,6 +90,13 @@ func (c *Client) onEndpointDown() {
 	defer d.mu.Unlock()
 	d.pause = minRoundDelay
 	d.scheduleRound(wait)
+}
+
+// startRound starts a search for nodes in the background.
+func (d *discoveryState) startRound() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.scheduleRound(0)
 }
 
 // scheduleRound schedules a search for nodes after the given delay, unless one is due earlier. The caller

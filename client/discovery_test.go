@@ -147,6 +147,38 @@ func TestReplacedNodes(t *testing.T) {
 	}
 }
 
+// pagedNetwork is a network whose nodes list two pages of keys.
+type pagedNetwork struct{ *network }
+
+func (n pagedNetwork) RoundTrip(r *http.Request) (*http.Response, error) {
+	resp, err := n.network.RoundTrip(r)
+	if err == nil && r.URL.Path == "/v1/kv/b" {
+		page := `{"keys":["k1"],"next":"k1"}`
+		if r.URL.Query().Has("after") {
+			page = `{"keys":["k2"]}`
+		}
+		resp.Body = io.NopCloser(strings.NewReader(page))
+	}
+	return resp, err
+}
+
+func TestListingOfNewClientFailsOver(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork("a:1", "b:1")
+		c := newTestClient(t, Config{Transport: pagedNetwork{n}, Discovery: DiscoveryOn}, "a:1")
+		first, err := c.ListPage(t.Context(), "b", List{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(ms)
+		n.set("a:1", nil)
+		second, err := c.ListPage(t.Context(), "b", List{After: first.Next})
+		if err != nil || len(second.Items) != 1 || second.Items[0].Name != "k2" {
+			t.Errorf("the second page is %v, %v", second, err)
+		}
+	})
+}
+
 // A discovered address is used only in place of a failed endpoint, and only if it leads to the expected node.
 func TestSubstitutes(t *testing.T) {
 	tests := []struct {

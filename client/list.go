@@ -159,6 +159,9 @@ func (c *Client) fetchKeyPage(ctx context.Context, req request, advances func(ne
 	if err != nil {
 		return keyPage{}, &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("read the list of keys: %w", err)}
 	}
+	if p.Next != "" {
+		c.discovery.afterFirstPage.Do(c.discovery.startRound)
+	}
 	return p, nil
 }
 
