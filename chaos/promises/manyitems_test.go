@@ -70,7 +70,7 @@ func listBulkRequests() (all []bulkRequest) {
 	add(250_000, "SRANDMEMBER set -$N", "HRANDFIELD hash -$N WITHVALUES", "ZRANDMEMBER zset -$N WITHSCORES")
 	add(0, "SUNION set set2", "SDIFF set set2", "SINTER set set", "ZUNION 1 zset", "ZINTER 2 zset set", "ZDIFF 1 zset",
 		"SORT_RO set", "SORT_RO list ALPHA",
-		"SORT set BY k* GET k*", "DUMP hash", "DUMP stream", "XRANGE stream - +", "XINFO STREAM stream FULL COUNT 0",
+		"SORT set BY k* GET k* ALPHA", "DUMP hash", "DUMP stream", "XRANGE stream - +", "XINFO STREAM stream FULL COUNT 0",
 		"XREADGROUP GROUP g c STREAMS stream >", "MULTI ; SMEMBERS set ; HGETALL hash ; EXEC", "EVAL return_redis.call('hgetall',KEYS[1]) 1 hash")
 	// Many stored items to copy or remove.
 	add(1, "COPY hash2 @", "RENAME set2 @ ; RENAMENX @ set2", "COPY list @", "SUNIONSTORE @ set2", "ZUNIONSTORE @ 1 zset2",
