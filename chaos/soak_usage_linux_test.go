@@ -19,6 +19,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/internal/dev/devcluster/clustertest"
 	"github.com/starling-kv/starling/node/storage/datadir"
@@ -77,12 +79,7 @@ func newUsageLog(s *soak) *usageLog {
 	}
 	for _, site := range []*soakSite{s.east, s.west} {
 		add(site.nodes[0].Name, func(u usageSample) error { return u.addNode(site, site.nodes[0]) })
-		add("rest of "+site.name, func(u usageSample) (err error) {
-			for _, n := range site.nodes[1:] {
-				err = errors.Join(err, u.addNode(site, n))
-			}
-			return err
-		})
+		add("rest of "+site.name, func(u usageSample) error { return u.addNodes(site, site.nodes[1:]) })
 	}
 	add("follower", func(u usageSample) error { return u.addProcess(s.steady.PID()) })
 	add("repository", func(u usageSample) error { return u.addDirectory(s.folding.repository) })
@@ -140,6 +137,27 @@ func (l *usageLog) reportTrends() {
 	l.soak.t.Logf("figure: %d of %d measurements level off; growth counts as a miss from %d rounds", level, all, minTrendSamples)
 }
 
+// addNodes measures the nodes concurrently, because each takes seconds.
+func (u usageSample) addNodes(site *soakSite, nodes []*clustertest.Node) error {
+	var measuring errgroup.Group
+	samples := make([]usageSample, len(nodes))
+	for i, n := range nodes {
+		samples[i] = make(usageSample)
+		measuring.Go(func() error { return samples[i].addNode(site, n) })
+	}
+	err := measuring.Wait()
+	for _, sample := range samples {
+		for r, value := range sample {
+			u[r] += value
+		}
+	}
+	return err
+}
+
+// Badger keeps 28 MB of buffers for about three seconds after each flush. A node's heap is the lowest of several readings that span more
+// than that. A leak raises all of them.
+const heapReadings, heapReadingInterval = 3, 2 * time.Second
+
 func (u usageSample) addNode(site *soakSite, n *clustertest.Node) (failures error) {
 	ctx, cancel := context.WithTimeout(site.T.Context(), 20*time.Second)
 	defer cancel()
@@ -152,10 +170,18 @@ func (u usageSample) addNode(site *soakSite, n *clustertest.Node) (failures erro
 		failures = cmp.Or(failures, err)
 		return text
 	}
-	fetch("/debug/pprof/heap?gc=1") // pooled buffers survive one garbage collection
-	files := map[string][]byte{
-		"heap": fetch("/debug/pprof/heap?gc=1"), "metrics": fetch("/metrics"), "goroutines": fetch("/debug/pprof/goroutine?debug=1"),
+	files, heaps := map[string][]byte{"goroutines": fetch("/debug/pprof/goroutine?debug=1")}, make([]float64, heapReadings)
+	for i := range heaps {
+		if i > 0 {
+			pause(site.T, heapReadingInterval)
+		}
+		fetch("/debug/pprof/heap?gc=1") // pooled buffers survive one garbage collection
+		files["heap"], files["metrics"] = fetch("/debug/pprof/heap?gc=1"), fetch("/metrics")
+		reading := make(usageSample)
+		failures = cmp.Or(failures, reading.addField(heapMB, files["metrics"], "go_gc_heap_live_bytes ", 1e-6))
+		heaps[i] = reading[heapMB]
 	}
+	u[heapMB] += slices.Min(heaps)
 	count := countGoroutines(string(files["goroutines"]))
 	if u[goroutineCount] += float64(count); count == 0 {
 		failures = cmp.Or(failures, errors.New("the goroutine profile is empty"))
@@ -166,8 +192,7 @@ func (u usageSample) addNode(site *soakSite, n *clustertest.Node) (failures erro
 		name := fmt.Sprintf("%s-%04.0fs.%s", n.Name, time.Since(site.soak.began).Seconds(), kind)
 		failures = cmp.Or(failures, os.WriteFile(filepath.Join(site.T.ArtifactDir(), name), content, 0o600))
 	}
-	return cmp.Or(failures, u.addProcess(n.PID()), u.addDirectory(n.DataDir()),
-		u.addField(heapMB, files["metrics"], "go_gc_heap_live_bytes ", 1e-6))
+	return cmp.Or(failures, u.addProcess(n.PID()), u.addDirectory(n.DataDir()))
 }
 
 // addField adds the number from the line of text that begins with label.
