@@ -126,9 +126,10 @@ type commandPage struct {
 func (p *commandPage) addSummary(command *kong.Node) {
 	fmt.Fprintf(&p.body, "### %s\n\n%s For the details and flags, run %s.\n\n", command.FullPath(), docstest.Prose(command.Help),
 		docstest.Code(command.FullPath()+" --help"))
-	var names []string
-	for _, sub := range visibleCommands(command) {
-		names = append(names, sub.Name)
+	subcommands := visibleCommands(command)
+	names := make([]string, len(subcommands))
+	for i, sub := range subcommands {
+		names[i] = sub.Name
 	}
 	if len(names) > 0 {
 		fmt.Fprintf(&p.body, "Subcommands: %s.\n\n", docstest.Code(names...))
