@@ -38,10 +38,6 @@ func (c *call) runBlocking(cmd *command.Spec) error {
 	if err != nil {
 		return err
 	}
-	if len(all) > maxBlockingKeys {
-		return proto.Errorf("a blocking command can wait for at most %d keys, but this one names %d: spread them over several connections",
-			maxBlockingKeys, len(all))
-	}
 	at, _ := cmd.Blocking.TimeoutPosition(c.Args)
 	deadline, _ := c.ParseTimeout(at) // validateArgs has already checked the timeout
 	if cmd.Blocking.TimeoutAt == 0 {
@@ -291,6 +287,10 @@ func (c *call) splitByKey(cmd *command.Spec) (all []keyCommand, err error) {
 			after = suffix[i : i+1]
 		} else if seen[key] {
 			continue
+		}
+		if len(all) == maxBlockingKeys {
+			return nil, proto.Errorf("a blocking command can wait for at most %d keys, but this one names %d: spread them over several connections",
+				maxBlockingKeys, len(at))
 		}
 		seen[key] = true
 		all = append(all, keyCommand{key, key, slices.Concat(prefix, c.Args[position:position+1], after)})

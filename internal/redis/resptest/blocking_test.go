@@ -90,6 +90,11 @@ func TestStreamReadsWithoutProducer(t *testing.T) {
 	})
 }
 
+func TestBlockingOnTooManyKeys(t *testing.T) {
+	connect(t).expect(t, repeatArgs("BLPOP", 70_000, "{many}%d")+" 0",
+		"ERR a blocking command can wait for at most 65536 keys, but this one names 70000: spread them over several connections")
+}
+
 func TestBlockedClientIsWoken(t *testing.T) {
 	for _, s := range []struct{ ask, then, want string }{
 		{"BZPOPMIN KEY 0", "ZADD KEY 1 a", `["KEY" "a" "1"]`},

@@ -215,6 +215,9 @@ func (l *Queues) removeWaiter(p *waiter) {
 	} else {
 		delete(l.visits, p.Node)
 	}
+	if len(l.waiters) == 0 { // a map keeps the memory of its largest size
+		*l = Queues{wakeups: l.wakeups}
+	}
 }
 
 func (l *Queues) removeQueue(empty *queue) {
