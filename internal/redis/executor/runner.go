@@ -232,8 +232,21 @@ func (e *execution) newCall(ctx context.Context, p Procedure) *command.Call {
 	return &s.call
 }
 
-// argumentBytes is the memory of a parsed and a forwarded argument, apart from its text.
-const argumentBytes = 48
+const (
+	// argumentBytes is the memory of a parsed and a forwarded argument, apart from its text.
+	argumentBytes = 48
+	// namedKeyBytes is what a handler allocates for each of its keys before it opens the first.
+	namedKeyBytes = 128
+)
+
+// reserveArguments reserves the memory that a command with many arguments needs before it reads anything.
+func (e *execution) reserveArguments(c *command.Call, cmd *command.Spec) error {
+	err := c.Reserve(argumentBytes * len(c.Args))
+	if err != nil || cmd.Keys == command.OneKey || e.txn == nil {
+		return err
+	}
+	return e.txn.ReserveMemory(namedKeyBytes * len(c.Args))
+}
 
 // runCommand runs one Redis command. If the command fails through its own fault, the reply holds the error. A
 // Go error is returned only for a failure of the cluster.
@@ -244,7 +257,7 @@ func (e *execution) runCommand(ctx context.Context, p Procedure) (reply []byte, 
 		err = e.admitCommand(cmd)
 	}
 	if err == nil && len(p.Args) > command.ArgsPerPart {
-		err = c.Reserve(argumentBytes * len(p.Args))
+		err = e.reserveArguments(c, cmd)
 	}
 	if err == nil {
 		err = c.Guard(func() error { return cmd.Run(c) })
