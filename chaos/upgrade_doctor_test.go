@@ -18,7 +18,9 @@ import (
 // listUpgradeCommands returns the commands that the doctor suggests before the upgrade.
 func (s *standbySite) listUpgradeCommands() (commands []string) {
 	out, _ := s.tryCommand("doctor -o json --scan-time=1m")
-	var found []struct{ Command string }
+	var found []struct {
+		Command string `json:"command"`
+	}
 	if err := json.NewDecoder(strings.NewReader(out)).Decode(&found); err != nil {
 		s.T.Fatalf("%v: %s", err, out)
 	}

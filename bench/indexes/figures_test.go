@@ -174,7 +174,9 @@ func (c *cluster) sendBatch(puts []batchPut) (failed []batchPut, err error) {
 	}
 	status, text := clustertest.Send(http.MethodPost, c.pickAddress(), target, string(body))
 	var reply struct {
-		Answers []struct{ Error json.RawMessage }
+		Answers []struct {
+			Error json.RawMessage `json:"error"`
+		} `json:"answers"`
 	}
 	if status != http.StatusOK || json.Unmarshal([]byte(text), &reply) != nil || len(reply.Answers) != len(puts) {
 		return puts, fmt.Errorf("a batch has failed: %d %.500s", status, text)

@@ -49,7 +49,6 @@ func commandsTable() string {
 	return out.String()
 }
 
-// skippedTable lists the reasons in redis-tests.skip, so that the manual explains every Redis test that is
 var hasKeys = regexp.MustCompile("key|destination|dst")
 
 // Every command has a summary, a handler and an arity, and has a key spec exactly if its syntax names a key.

@@ -90,7 +90,7 @@ func TestLiveEntriesEqualStoredEntries(t *testing.T) {
 		var isWanted atomic.Bool
 		d, churned, random := tagsIndex, newChurnedEngine(1<<20), rand.New(rand.NewPCG(1, 2))
 		d.Bucket, d.PerGroup = "bucket~tag", true
-		var stores []*storage.Store
+		stores := make([]*storage.Store, 0, 2)
 		for _, e := range []engine.Engine{churned, memory.New().Open()} {
 			o := options(1)
 			o.Indexes = func() ([]index.Definition, bool) {
