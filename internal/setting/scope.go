@@ -5,7 +5,6 @@ package setting
 import (
 	"cmp"
 	"slices"
-	"strings"
 
 	"github.com/starling-kv/starling/internal/base/shell"
 )
@@ -28,8 +27,8 @@ type Declaration struct {
 	Risk string
 	// DefaultsTo names the setting from which a shared setting takes its default.
 	DefaultsTo string
-	// Command changes a fixed setting in a running cluster, if that is possible. It may contain %s for the node, and VALUE.
-	Command string
+	// Command returns the command that changes a fixed setting in a running cluster. It is nil if that is impossible.
+	Command func(node, value string) string
 }
 
 const (
@@ -59,9 +58,9 @@ var All = append([]Declaration{
 	{Name: "bootstrap", Scope: Fixed},
 	{Name: "expect", Scope: Fixed},
 	{Name: "partitions", Scope: Fixed},
-	{Name: "zone", Scope: Fixed, Command: "starling cluster set %s --zone=VALUE"},
-	{Name: "weight", Scope: Fixed, Command: "starling cluster set %s --weight=VALUE"},
-	{Name: "access", Scope: Fixed, Command: "starling access open or starling access close"},
+	{Name: "zone", Scope: Fixed, Command: suggestClusterSet("--zone=")},
+	{Name: "weight", Scope: Fixed, Command: suggestClusterSet("--weight=")},
+	{Name: "access", Scope: Fixed, Command: func(_, _ string) string { return "starling access open or starling access close" }},
 }, declareLocal(
 	"config", "dir", "shutdown-delay",
 	"listen", "admin", "peer", "gossip", "advertise-host", "advertise-ports",
@@ -92,14 +91,16 @@ func Find(name string) Declaration {
 
 // SuggestRemedy tells the operator what to do about an edit that gave a fixed setting of a node a new value.
 func (d Declaration) SuggestRemedy(node, value string) string {
-	if d.Command == "" {
+	if d.Command == nil {
 		return "restore the setting, which cannot change in an existing cluster"
 	}
-	command := strings.Replace(d.Command, "VALUE", shell.Quote(value), 1)
-	if strings.Contains(d.Command, "%s") {
-		command = shell.Command(command, node)
+	return "restore the setting, or run " + d.Command(node, value)
+}
+
+func suggestClusterSet(flag string) func(node, value string) string {
+	return func(node, value string) string {
+		return shell.Command("starling cluster set %s "+flag+shell.Quote(value), node)
 	}
-	return "restore the setting, or run " + command
 }
 
 // Values holds settings by name. A setting that does not apply is absent, as are the Redis settings without a Redis port.

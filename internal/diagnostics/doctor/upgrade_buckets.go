@@ -145,9 +145,11 @@ func checkDatabaseGroups(db int, b schema.Bucket, shared map[string]string) []Fi
 		Remedy: "if its clients send any, stop them, and move it to a ~one bucket, as docs/import-export.md describes",
 	}
 	if shared["redis-buckets"] == "" { // otherwise the move needs a change of that setting
-		f.Command = fmt.Sprintf("starling bucket set %[2]s --policy lww --home --reap-after %[4]s%[3]s && "+
-			"starling bucket copy %[1]s %[2]s && starling bucket delete %[1]s --with-keys",
-			b.Bucket, bucket.RedisBaseName(db)+kv.GroupAll, formatQuorumFlags(b, schema.Bucket{}, shared), cmp.Or(b.ReapAfter, "5m"))
+		target := bucket.RedisBaseName(db) + kv.GroupAll
+		flags := cmp.Or(string(b.ReapAfter), "5m") + formatQuorumFlags(b, schema.Bucket{}, shared)
+		f.Command = shell.Command("starling bucket set %s --policy lww --home --reap-after "+flags, target) + " && " +
+			shell.Command("starling bucket copy %s", b.Bucket, target) + " && " +
+			shell.Command("starling bucket delete %s --with-keys", b.Bucket)
 	}
 	return []Finding{f}
 }
