@@ -159,7 +159,7 @@ func (u usageSample) addNodes(site *soakSite, nodes []*clustertest.Node) error {
 const heapReadings, heapReadingInterval = 3, 2 * time.Second
 
 func (u usageSample) addNode(site *soakSite, n *clustertest.Node) (failures error) {
-	ctx, cancel := context.WithTimeout(site.T.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(site.T.Context(), heapReadings*15*time.Second)
 	defer cancel()
 	fetch := func(path string) (text []byte) {
 		body, err := site.openURL(ctx, n.Admin+path, site.adminToken)
