@@ -394,6 +394,35 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 	}
 }
 
+// A procedure that reads many items may outlast the timeout, however small its single reads are.
+func TestManySmallReadsOutlastTimeout(t *testing.T) {
+	const items, reads = 100, 100
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
+		owners, runs := w.owners(cart), 0
+		timeout := owners[0].pool.Defaults.Timeout
+		query := Query{}
+		for i := range items {
+			query.Items = append(query.Items, field(strconv.Itoa(i)))
+		}
+		w.procedure = func(ctx context.Context, tx *Txn, _ []byte) ([]byte, error) {
+			runs++
+			for range reads {
+				_ = sleepCtx(context.WithoutCancel(ctx), 2*timeout/reads) // simulate a node that is short of CPU
+				if _, err := tx.Query(ctx, query); err != nil {
+					return nil, err
+				}
+			}
+			tx.Replies = [][]byte{[]byte("done")}
+			return tx.Replies[0], tx.Mutate(ctx, []Op{set(field("last"), "v")}, ReadSet{})
+		}
+		reply, err := owners[2].Coordinator.Run(context.Background(), Procedure{Key: cart})
+		if string(reply) != "done" || err != nil || runs != 1 {
+			t.Fatalf("%q, %v after %d runs", reply, err, runs)
+		}
+	})
+}
+
 // In a linearizable bucket, the leader must not give up on a large atomic change just because the nodes are
 // slow. A successor would redo the whole change, and fail in the same way. On slow nodes, a single round trip
 // may outlast the timeout, and the leader's disk may lag behind the others.

@@ -49,8 +49,8 @@ func (t *homeTxn) RenewDeadline(ctx context.Context) (context.Context, context.C
 	return t.sq.pool.WithFreshTimeout(ctx, t.sq.pool.Defaults.Timeout)
 }
 
-// NoteLongScan implements [procedure.Backend].
-func (t *homeTxn) NoteLongScan() { t.home.markLarge() }
+// MarkLarge implements [procedure.Backend].
+func (t *homeTxn) MarkLarge() { t.home.markLarge() }
 
 // ReadState implements [procedure.Backend].
 func (t *homeTxn) ReadState(ctx context.Context, policy bucket.Policy) (o procedure.KeyState, counts []read.KindCount, err error) {

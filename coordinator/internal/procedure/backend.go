@@ -39,8 +39,8 @@ type backendReads interface {
 	ReadState(ctx context.Context, policy bucket.Policy) (KeyState, []read.KindCount, error)
 	// ReadLocalItems returns the records of items from this node's store. ok is false if they need a full read.
 	ReadLocalItems(items []message.Item) (records []kv.Record, ok bool)
-	// NoteLongScan records that the procedure reads more than one page, and so may take long.
-	NoteLongScan()
+	// MarkLarge records that the procedure may take long.
+	MarkLarge()
 	List(ctx context.Context, l list.List) (list.Result, error)
 	ReadJournal(id uint32) (names []string, ok bool)
 }

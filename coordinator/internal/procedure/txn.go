@@ -36,6 +36,8 @@ type Txn struct {
 	backend Backend
 	reader  Reader
 	pool    *fanout.Pool
+
+	itemsRead int
 }
 
 // NewTxn returns a transaction on key. It returns a value, so that a backend and its transaction can share one allocation.
@@ -74,7 +76,14 @@ type KeyState struct {
 func (t *Txn) IsRetry(i int) bool { return t.backend.IsRetry(i) }
 
 // MarkLarge gives each further call on the transaction its own timeout, and keeps other nodes from replacing the busy home.
-func (t *Txn) MarkLarge() { t.backend.NoteLongScan() }
+func (t *Txn) MarkLarge() { t.backend.MarkLarge() }
+
+// countRead marks the transaction as large once it has read two full pages of items, in whichever way.
+func (t *Txn) countRead(items int) {
+	if t.itemsRead += items; t.itemsRead >= 2*message.MaxRange {
+		t.MarkLarge()
+	}
+}
 
 // ReserveMemory accounts for n more bytes that the procedures hold until they commit. n may be negative. If the node has too little
 // memory, the error has [kv.CodeTooLarge]. If other procedures hold it, the error is [message.ErrChanged].
@@ -121,7 +130,12 @@ func (t *Txn) Query(ctx context.Context, q read.Query) (read.QueryResult, error)
 	ctx, cancel := t.backend.RenewDeadline(ctx)
 	defer cancel()
 	q.Options, q.Key = t.Options, t.Key
-	return t.reader.Query(ctx, q)
+	got, err := t.reader.Query(ctx, q)
+	t.countRead(len(got.Items))
+	for i := range got.Pages {
+		t.countRead(len(got.Pages[i].Items))
+	}
+	return got, err
 }
 
 // Get returns all siblings of the key, with their ETag and context.
@@ -135,6 +149,7 @@ func (t *Txn) Get(ctx context.Context, g read.Get) (read.GetResult, error) {
 // Items returns the records of the given collection items, such as hash fields, of the transaction's key.
 func (t *Txn) Items(ctx context.Context, items []message.Item) ([]kv.Record, error) {
 	if records, ok := t.backend.ReadLocalItems(items); ok {
+		t.countRead(len(records))
 		return records, nil
 	}
 	got, err := t.Query(ctx, read.Query{Items: items, WithRecords: true})
@@ -156,9 +171,6 @@ func (t *Txn) Range(ctx context.Context, r message.Range) (p message.Page, err e
 		return p, err
 	}
 	page := got.Pages[0]
-	if r.Limit == message.MaxRange && page.Next != "" && r.From != "" {
-		t.backend.NoteLongScan()
-	}
 	for i := range page.Items {
 		p.Names = append(p.Names, page.Items[i].Name)
 	}
@@ -168,16 +180,17 @@ func (t *Txn) Range(ctx context.Context, r message.Range) (p message.Page, err e
 
 // ByScore is [read.Reader.ByScore] for the key.
 func (t *Txn) ByScore(ctx context.Context, q kv.Scores) (found []read.ScoredMember, more bool, err error) {
-	if q.Limit == message.MaxRange && q.After != nil {
-		t.backend.NoteLongScan()
-	}
 	ctx, cancel := t.backend.RenewDeadline(ctx)
 	defer cancel()
-	return t.reader.ByScore(ctx, read.ScoreQuery{Options: t.Options, Scores: q, Key: t.Key})
+	found, more, err = t.reader.ByScore(ctx, read.ScoreQuery{Options: t.Options, Scores: q, Key: t.Key})
+	t.countRead(len(found))
+	return found, more, err
 }
 
 // CountScores is [read.Reader.CountScores] for the key.
 func (t *Txn) CountScores(ctx context.Context, q kv.Scores) (uint64, error) {
+	ctx, cancel := t.backend.RenewDeadline(ctx)
+	defer cancel()
 	return t.reader.CountScores(ctx, read.ScoreQuery{Options: t.Options, Scores: q, Key: t.Key})
 }
 
