@@ -27,6 +27,9 @@ const (
 	// relaxedGCPercent replaces Go's default GOGC of 100 when a memory limit is set. Less frequent
 	// collections make requests cheaper, and the limit still bounds the heap.
 	relaxedGCPercent = 300
+	// headroomDivisor sets the share of the heap limit that is kept from the Go runtime. Its limit is only a goal, which a burst of
+	// allocations exceeds until a collection has finished and the freed pages have been returned.
+	headroomDivisor = 10
 	// maxHugePageHeap caps the part of the heap that uses huge pages, because the memory limit may exceed the
 	// machine's memory.
 	maxHugePageHeap = 1 << 30
@@ -141,7 +144,7 @@ func (m memoryBudget) applyToRuntime(getenv func(string) string) {
 	if m.limit == 0 {
 		return
 	}
-	heap := m.heapLimit()
+	heap := m.heapLimit() - m.heapLimit()/headroomDivisor
 	enableHugePages(min(heap, maxHugePageHeap))
 	debug.SetMemoryLimit(int64(heap))
 	if getenv("GOGC") == "" {
