@@ -121,7 +121,7 @@ func (c Contents) CheckFits(name string, b *bucket.Entry, now int64) error {
 		}
 	}
 	if len(c.Values) > 1 {
-		return checkSiblings(c.Values, name, b, now)
+		return CheckSiblings(c.Values, 0, name, b, now)
 	}
 	return nil
 }
@@ -135,14 +135,15 @@ func newNoHomesError(bucket string) error {
 // maxSiblings bounds the work for one key of an import. It is what the most replicas that a key can have would accept between them.
 const maxSiblings = coordinator.SiblingsMax * kv.MaxN
 
-func checkSiblings(values []kv.Op, name string, b *bucket.Entry, now int64) error {
+// CheckSiblings returns an error if a key in the named bucket cannot have the values beside a number of earlier siblings.
+func CheckSiblings(values []kv.Op, earlier int, name string, b *bucket.Entry, now int64) error {
 	exceedsMaxTTL := func(v kv.Op) bool { return v.Ends > now+coordinator.MaxTTL.Milliseconds() }
 	switch {
 	case b.Policy() == bucket.LWW:
 		return fmt.Errorf("the key has siblings, but bucket %s has policy=lww: choose another bucket, or keep one value", name)
-	case len(values) > maxSiblings:
+	case len(values) > maxSiblings-earlier:
 		return fmt.Errorf("the key has more than %d siblings: write a value that replaces them, or remove some from the file", maxSiblings)
-	case !haveSameExpiry(values) && slices.ContainsFunc(values[1:], exceedsMaxTTL):
+	case !haveSameExpiry(values) && slices.ContainsFunc(values[1:], exceedsMaxTTL), earlier > 0 && slices.ContainsFunc(values, exceedsMaxTTL):
 		return errors.New(`a sibling expires in more than 10 years: shorten its "expires", or give all siblings the same one`)
 	}
 	return nil

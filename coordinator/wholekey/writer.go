@@ -1,6 +1,7 @@
 package wholekey
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"slices"
@@ -272,6 +273,21 @@ func (w Writer) AddSiblings(ctx context.Context, t Target, values []kv.Op) error
 		}
 	}
 	return nil
+}
+
+// ExtendSiblings continues [Writer.Replace] for siblings that arrive in parts, of which the given number came earlier.
+// It can be repeated, because it leaves out the values that already follow those.
+func (w Writer) ExtendSiblings(ctx context.Context, key kv.Key, earlier int, values []kv.Op) error {
+	got, err := w.Store.Get(ctx, coordinator.Get{Key: key})
+	if err != nil {
+		return err
+	}
+	for _, present := range ConvertValues(got.Values)[min(earlier, len(got.Values)):] {
+		if len(values) > 0 && bytes.Equal(present.Value, values[0].Value) {
+			values = values[1:]
+		}
+	}
+	return w.AddSiblings(ctx, Target{Key: key, NoDefaultTTL: true}, values)
 }
 
 // Extend continues [Writer.Replace] for contents that arrive in parts. It adds the part's items to the key. If the part has

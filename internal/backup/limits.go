@@ -34,6 +34,8 @@ const (
 	maxLine           = 64 << 20
 	maxRecordElements = 1 << 19
 	maxValues         = 256 << 20
+	// MaxRestoreBytes limits a request that restores or rewinds data: a batch that ends with the largest record.
+	MaxRestoreBytes = BatchBytes + maxLine + maxValues
 )
 
 // checkElements refuses a JSON text with more than limit array elements and object members. An element of two

@@ -38,6 +38,8 @@ type Line struct {
 	Part int `json:"part,omitempty"`
 	// Expires is the expiry of a key with collections. Values have their own.
 	Expires time.Time `json:"expires,omitzero"`
+	// Index is the number of siblings in the key's earlier lines, if they do not fit into one.
+	Index int `json:"index,omitempty"`
 
 	Values  []Value         `json:"values,omitempty"` // siblings, oldest first
 	Members []Data          `json:"members,omitempty"`
@@ -127,13 +129,13 @@ func (id ID) isAfter(o ID) bool {
 	return id.Time > o.Time || id.Time == o.Time && id.Sequence > o.Sequence
 }
 
-// Position says where the export of one collection continues. It appears in page cursors, and not in files.
+// Position says where the export of one collection, or of large siblings, continues. It appears in page cursors, and not in files.
 // The zero Position is the beginning.
 type Position struct {
 	More  bool   `json:"more,omitempty"`  // the collection has more lines
 	Name  []byte `json:"name,omitempty"`  // the next item, or the consumer group
-	Index int    `json:"index,omitempty"` // the next element of a list
-	State []byte `json:"state,omitempty"` // digest of a list, which shows whether it has changed
+	Index int    `json:"index,omitempty"` // the next sibling, or the next element of a list
+	State []byte `json:"state,omitempty"` // digest of the siblings or the list, which shows whether they have changed
 	ID    ID     `json:"id,omitzero"`     // the next stream entry or pending entry
 	Group bool   `json:"group,omitempty"` // the stream's entries are done, and its groups follow
 }
@@ -165,6 +167,9 @@ func ParseLine(b []byte) (*Line, error) {
 	}
 	if err := l.checkType(); err != nil {
 		return nil, err
+	}
+	if l.Index < 0 || l.Index > 0 && (l.Part == 0 || l.Type != TypeValue) {
+		return nil, errors.New(`invalid "index": set it only in a line of type value, to the number of siblings in earlier lines`)
 	}
 	switch l.Type {
 	case TypeValue:

@@ -17,8 +17,10 @@ const (
 	// Version is the version of the file format.
 	Version = 1
 	// MaxLineBytes limits a line, so that it fits into the 48 MiB that a node has for request bodies. An
-	// exported line holds up to 20 MiB, which grow by at most half in JSON: see [Data].
+	// exported line holds up to MaxLineData bytes, which grow by at most half in JSON: see [Data].
 	MaxLineBytes = 40 << 20
+	// MaxLineData is more than the siblings of a key have, unless concurrent writes have passed their limit.
+	MaxLineData = 20 << 20
 )
 
 // Header is the first line of a file.
@@ -125,6 +127,11 @@ func (r *Reader) checkOrder(l *Line) error {
 	}
 	if l.Part != want {
 		return fmt.Errorf(`"part" is %d, but should be %d: keep the lines of a key together, and number them from 0`, l.Part, want)
+	}
+	if l.Index > 0 {
+		if want := r.previous.Index + len(r.previous.Values); l.Index != want {
+			return fmt.Errorf(`"index" is %d, but should be %d: count the siblings in the key's earlier lines`, l.Index, want)
+		}
 	}
 	if l.Part > 0 && l.IsQueue() {
 		return checkContinues(r.previous, l)

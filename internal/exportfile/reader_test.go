@@ -104,6 +104,8 @@ func TestBadLines(t *testing.T) {
 func TestPartsThatDoNotFitTogether(t *testing.T) {
 	const list = `{"key":"k","type":"list","list":{"elements":["a"]}}` + "\n"
 	for lines, want := range map[string]string{
+		milk + `{"key":"k","type":"value","part":1,"index":2,"values":[{"data":"b"}]}`:  `line 3: "index" is 2, but should be 1`,
+		milk + `{"key":"k","type":"set","part":1,"index":1,"members":["b"]}`:            `line 3: invalid "index"`,
 		list + `{"key":"k","type":"list","part":1,"list":{"index":2,"elements":["b"]}}`: `line 3: "index" is 2, but should be 1`,
 		milk + `{"key":"k","type":"list","part":1,"list":{"elements":["b"]}}`:           "line 3: a line of type list cannot follow",
 		list + `{"key":"k","type":"group","part":1,"group":{"name":"g"}}`:               "line 3: a line of type group cannot follow",

@@ -297,7 +297,7 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	body, err := x.ReadBody(s.Server.Limits().HeldBytes)
+	body, err := x.ReadBody(backup.MaxRestoreBytes)
 	if err != nil {
 		return err
 	}

@@ -14,6 +14,8 @@ import (
 
 	"github.com/valyala/fasthttp"
 
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/parse"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -42,8 +44,12 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 	}
 	var body []byte
 	if x.Header.IsPut() {
+		limit := s.Server.Limits().HeldBytes
+		if x.IsAuthorized(access.Admin) {
+			limit = backup.MaxRestoreBytes
+		}
 		var err error
-		if body, err = x.ReadBody(s.Server.Limits().HeldBytes); err != nil {
+		if body, err = x.ReadBody(limit); err != nil {
 			return err
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/coordinator/wholekey"
+	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/base/jsontext"
 	"github.com/starling-kv/starling/internal/base/wire"
@@ -53,7 +54,7 @@ func (s *Service) rewindKeys(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	body, err := x.ReadBody(s.Server.Limits().HeldBytes)
+	body, err := x.ReadBody(backup.MaxRestoreBytes)
 	if err != nil {
 		return err
 	}

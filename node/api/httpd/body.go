@@ -35,6 +35,9 @@ func (x *Exchange) ReadBody(limit int) ([]byte, error) {
 	// Size the buffer by the bytes that have already arrived, not by Content-Length. A client that announces
 	// a large body and sends little must not cost much memory.
 	first := min(length, max(unbudgetedBytes, int64(x.conn.in.Buffered())))
+	if length > int64(x.server.limits.HeldBytes) { // the budget can grant that only in one piece: see [conn.acquireMemory]
+		first = length
+	}
 	b, err := x.readLimited(x.conn.in, int(first), int(length))
 	if err == nil && int64(len(b)) < length {
 		err = errHangup

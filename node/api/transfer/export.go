@@ -6,9 +6,11 @@
 package transfer
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/base64"
+	"encoding/binary"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -273,10 +275,6 @@ func (e *keyExport) addLine(ctx context.Context) (size int, err error) {
 	}
 	line.Key, line.Part = jsontext.Text(e.key.Name), int(e.at.Part)
 	text, err := exportfile.Encode(line)
-	if len(text) >= exportfile.MaxLineBytes { // no node could import it
-		return 0, httpd.TooLarge(fmt.Sprintf("%v needs a line of over %d MiB: write a value that replaces its siblings, or delete it",
-			e.key, exportfile.MaxLineBytes>>20))
-	}
 	e.at.Part++
 	e.lines = append(e.lines, text)
 	return len(text), err
@@ -287,8 +285,7 @@ func (e *keyExport) readLine(
 	ctx context.Context, kind kv.ItemKind, at exportfile.Position,
 ) (line exportfile.Line, next exportfile.Position, err error) {
 	if kind == 0 {
-		line, err = e.readValues(ctx)
-		return line, next, err
+		return e.readValues(ctx, at)
 	}
 	q := coordinator.Query{Options: e.options, Key: e.key, Memory: e.memory, NoValues: kv.IsChunked(kind)}
 	if !q.NoValues {
@@ -330,9 +327,37 @@ func convertItems(kind kv.ItemKind, items []coordinator.Entry) (exportfile.Line,
 	return line, nil
 }
 
-func (e *keyExport) readValues(ctx context.Context) (line exportfile.Line, err error) {
+var errSiblingsChanged = &kv.Error{
+	Code: kv.CodePrecondition, Message: "the siblings changed while they were read in parts: stop the key's clients, and export again",
+}
+
+// measureValue counts the attributes of a value four times, because JSON can enlarge their text sixfold.
+func measureValue(v kv.Op) int {
+	attributes := len(v.ContentType)
+	for _, m := range v.Meta {
+		attributes += len(m.Name) + len(m.Value)
+	}
+	return len(v.Value) + 4*attributes
+}
+
+// readValues returns the key's value, or as many of its siblings as fit into a line.
+func (e *keyExport) readValues(ctx context.Context, at exportfile.Position) (line exportfile.Line, next exportfile.Position, err error) {
 	got, err := e.get(ctx)
-	for _, v := range wholekey.ConvertValues(got.Values) {
+	if err != nil {
+		return line, next, err
+	}
+	values, state := wholekey.ConvertValues(got.Values), binary.BigEndian.AppendUint64(nil, got.ETag)
+	if at.More {
+		if !bytes.Equal(at.State, state) || at.Index < 0 || at.Index > len(values) {
+			return line, next, errSiblingsChanged
+		}
+		line.Index, values = at.Index, values[at.Index:]
+	}
+	size := 0
+	for i, v := range values {
+		if size += measureValue(v); size > exportfile.MaxLineData && i > 0 {
+			return line, exportfile.Position{More: true, Index: line.Index + i, State: state}, nil
+		}
 		out := exportfile.Value{
 			Data: new(exportfile.Data(v.Value)), ContentType: jsontext.Text(v.ContentType), Meta: map[string]jsontext.Text{},
 			Expires: exportfile.TimeOf(data.WallExpiry(e.service.Clock, v.Ends)),
@@ -346,5 +371,5 @@ func (e *keyExport) readValues(ctx context.Context) (line exportfile.Line, err e
 		}
 		line.Type, line.Values = exportfile.TypeValue, append(line.Values, out)
 	}
-	return line, err
+	return line, next, nil
 }

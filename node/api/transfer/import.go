@@ -230,8 +230,8 @@ func (im *importer) checkFits(l *exportfile.Line) error {
 			largestValue, limit, string(l.Key))
 	case l.IsQueue() && !im.bucket.HasHomes:
 		return fmt.Errorf("lists and streams need a linearizable bucket: run %s", shell.Command("starling bucket set %s --home", im.name))
-	case len(l.Values) > 1:
-		return im.checkSiblings(l.Values)
+	case len(l.Values) > 1 || l.Index > 0:
+		return wholekey.CheckSiblings(im.convertValues(l.Values), l.Index, im.name, &im.bucket, im.Clock.EndAfter(0))
 	}
 	return nil
 }
@@ -258,10 +258,6 @@ func measureLine(l *exportfile.Line) (largestValue int) {
 		largestValue = max(largestValue, len(op.Value))
 	}
 	return largestValue
-}
-
-func (im *importer) checkSiblings(values []exportfile.Value) error {
-	return wholekey.Contents{Values: im.convertValues(values)}.CheckFits(im.name, &im.bucket, im.Clock.EndAfter(0))
 }
 
 // importKeys writes the lines of all keys, and returns the error of the earliest line that has failed.
@@ -333,6 +329,8 @@ func (im *importer) hasPassed(t time.Time) bool {
 func (im *importer) addLine(c *wholekey.Contents, l *exportfile.Line) bool {
 	l.Values = slices.DeleteFunc(l.Values, func(v exportfile.Value) bool { return im.hasPassed(v.Expires) })
 	switch {
+	case len(l.Values) > 0 && l.Index > 0:
+		c.Values = append(c.Values, im.convertValues(l.Values)...)
 	case len(l.Values) > 0:
 		c.Values = im.convertValues(l.Values)
 	case l.Type == exportfile.TypeValue || im.hasPassed(l.Expires):
@@ -374,6 +372,9 @@ func (im *importer) extendKey(ctx context.Context, key kv.Key, l *exportfile.Lin
 	var c wholekey.Contents
 	if !im.addLine(&c, l) {
 		return nil
+	}
+	if l.Index > 0 {
+		return im.Keys.ExtendSiblings(ctx, key, l.Index, c.Values)
 	}
 	if l.IsQueue() {
 		// If the list has just expired, the line does not continue it. That is not a failure.

@@ -3,7 +3,6 @@ package transfer
 import (
 	"context"
 	"errors"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -44,7 +43,7 @@ func TestImportRefusesBeforeWriting(t *testing.T) {
 	if _, err := im.parseLines([]byte(`{"key":"k","type":"set","members":["`+longName+`"]}`), 1); err != nil {
 		t.Errorf("a set with a long member: %v", err)
 	}
-	if err := im.checkSiblings(slices.Repeat([]exportfile.Value{{Data: new(exportfile.Data)}}, 1601)); err == nil {
+	if err := im.checkFits(&exportfile.Line{Index: 1600, Values: []exportfile.Value{{Data: new(exportfile.Data)}}}); err == nil {
 		t.Error("a key with more siblings than any cluster accepts has passed")
 	}
 }

@@ -149,6 +149,39 @@ func (f limitFiller) importSiblings(key string, count, size int) {
 	}
 }
 
+// Replicas that cannot reach each other each accept siblings up to the limit. Together these exceed the longest line of an export.
+func TestSiblingsOfSeveralReplicasAreMovable(t *testing.T) {
+	trials.SkipUnlessSlow(t)
+	t.Parallel()
+	c := startBackupNodes(t, 2, node.RepairOptions{}, func(cfg *node.Config) { cfg.Defaults.N, cfg.Async = 1, true })
+	const count = 3 * coordinator.ObjectBytes / node.DefaultMaxValue
+	var lines []string
+	for i := range count {
+		data := strings.Repeat(strconv.Itoa(i%2), node.DefaultMaxValue) // equal siblings must not be taken for a retry
+		lines = append(lines, fmt.Sprintf(`{"key":"k","type":"value","part":%d,"index":%[1]d,"values":[{"data":%q}]}`, i, data))
+	}
+	c.run("import", c.saveExport(lines...), "--non-atomic")
+	url := "http://" + c.configs[0].Listen + "/v1/"
+	repeated, err := http.Post(url+"import/b?non_atomic=true", "application/jsonl", strings.NewReader(lines[count-1]))
+	c.check(err)
+	c.check(repeated.Body.Close())
+	stored, err := http.Head(url + "kv/b/k")
+	c.check(err)
+	c.check(stored.Body.Close())
+	if got := stored.Header.Get("X-Starling-Siblings"); repeated.StatusCode != http.StatusOK || got != strconv.Itoa(count) {
+		t.Fatalf("a repeated request got %s and left %s siblings, want %d", repeated.Status, got, count)
+	}
+	want := c.exportLines("b")
+	if got := strings.Count(want, `"data"`); got != count {
+		t.Fatalf("the export has %d siblings, want %d", got, count)
+	}
+	c.checkMovable("b", "--policy=siblings")
+	empty := startBackupNodes(t, 2, node.RepairOptions{}, func(cfg *node.Config) { cfg.Defaults.N, cfg.Async = 1, true })
+	if empty.run("backup", "restore", c.repository); empty.exportLines("b") != want {
+		t.Error("a restore into an empty cluster has changed the key")
+	}
+}
+
 // fillOverRedis tries each command at the limit for a value and above it. The node may refuse a command, but not all of them.
 func (f limitFiller) fillOverRedis() {
 	db := f.redis[1]
