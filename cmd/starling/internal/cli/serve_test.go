@@ -517,6 +517,18 @@ func TestServeMakesNoClusterOfItsOwn(t *testing.T) {
 	}
 }
 
+func TestEmptyVariableDoesNotUndoTheFile(t *testing.T) {
+	t.Chdir(t.TempDir())
+	config := "--config=" + writeFile(t, "node.toml", `access = "closed"`)
+	t.Setenv("STARLING_ACCESS", "")
+	if cfg, r := parseServe(t, config); cfg != nil || r.code != base.ExitUsage || !strings.Contains(r.err, "STARLING_ACCESS is empty") {
+		t.Errorf("%+v, %+v", cfg, r)
+	}
+	if cfg, r := parseServe(t, config, "--access=closed"); cfg == nil {
+		t.Errorf("with a flag: %+v", r)
+	}
+}
+
 // A cluster member that has lost its secret file must not generate a new secret.
 func TestServeMakesNoSecondSecret(t *testing.T) {
 	t.Chdir(t.TempDir())

@@ -175,12 +175,13 @@ func (fileResolver) Validate(*kong.Application) error { return nil }
 // Resolve returns the file's value for a flag in command-line syntax. It returns nil if the file has none or
 // an environment variable overrides it.
 func (r fileResolver) Resolve(_ *kong.Context, _ *kong.Path, flag *kong.Flag) (any, error) {
-	if hasVariable(flag) {
-		return nil, nil //nolint:nilnil // nil tells kong that the file has no value
-	}
 	value, given := r.values[flag.Name]
-	if !given {
-		return nil, nil //nolint:nilnil // as above
+	// An empty variable usually comes from an unset one in a template. It must not undo a setting such as access.
+	if given && hasVariable(flag) && os.Getenv(flag.Envs[0]) == "" {
+		return nil, fmt.Errorf("%s is empty, but %s has a value: unset the variable, or remove the key", flag.Envs[0], r.path)
+	}
+	if !given || hasVariable(flag) {
+		return nil, nil //nolint:nilnil // nil tells kong that the file has no value
 	}
 	return toFlagValue(r.path, flag.Name, value)
 }
