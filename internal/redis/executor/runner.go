@@ -237,6 +237,8 @@ const (
 	argumentBytes = 48
 	// namedKeyBytes is what a handler allocates for each of its keys before it opens the first.
 	namedKeyBytes = 128
+	// blockedKeyBytes is what a blocked client and the wait queue hold for each key, until the attempt at its timeout has ended.
+	blockedKeyBytes = 1000
 )
 
 // reserveArguments reserves the memory that a command with many arguments needs before it reads anything.
@@ -244,6 +246,9 @@ func (e *execution) reserveArguments(c *command.Call, cmd *command.Spec) error {
 	err := c.Reserve(argumentBytes * len(c.Args))
 	if err != nil || cmd.Keys == command.OneKey || e.txn == nil {
 		return err
+	}
+	if cmd.Blocking != nil {
+		return e.txn.ReserveMemory((namedKeyBytes + blockedKeyBytes) * len(c.Args))
 	}
 	return e.txn.ReserveMemory(namedKeyBytes * len(c.Args))
 }
