@@ -87,10 +87,10 @@ func fieldOpAt(c *command.Call, i int, op coordinator.Op) coordinator.Op {
 }
 
 // readField reads the hash field that follows the key in the arguments.
-func readField(c *command.Call) (coordinator.Entry, error) {
+func readField(c *command.Call) (entry, error) {
 	found, err := readItems(c, c.Key(1), kv.ItemHash, c.Args[2])
 	if err != nil {
-		return coordinator.Entry{}, err
+		return entry{}, err
 	}
 	return found[0], nil
 }
@@ -103,7 +103,7 @@ func handleHExists(c *command.Call) error {
 
 func handleHGet(c *command.Call) error {
 	field, err := readField(c)
-	writeEntry(c, field)
+	writeOrNull(c, field.Data, field.Exists)
 	return err
 }
 
@@ -114,7 +114,7 @@ func handleHStrLen(c *command.Call) error {
 }
 
 func handleHMGet(c *command.Call) error {
-	return writeNamedItems(c, kv.ItemHash, func(field coordinator.Entry) { writeEntry(c, field) })
+	return writeNamedItems(c, kv.ItemHash, func(field entry) { writeOrNull(c, field.Data, field.Exists) })
 }
 
 func handleHGetAll(c *command.Call) error {
@@ -153,19 +153,19 @@ func handleHVals(c *command.Call) error {
 }
 
 func handleHScan(c *command.Call) error {
-	return scanItems(c, kv.ItemHash, 2, func(f coordinator.Entry) {
+	return scanItems(c, kv.ItemHash, 2, func(f entry) {
 		c.WriteText(f.Name)
 		c.WriteBulk(f.Data)
 	})
 }
 
 func handleHRandField(c *command.Call) error {
-	return writeRandomItems(c, kv.ItemHash, "WITHVALUES", func(field *coordinator.Entry) { c.WriteBulk(field.Data) })
+	return writeRandomItems(c, kv.ItemHash, "WITHVALUES", func(field *entry) { c.WriteBulk(field.Data) })
 }
 
 // writeRandomItems implements HRANDFIELD and ZRANDMEMBER. If the command has the given option, writeValue
 // writes each item's value after its name.
-func writeRandomItems(c *command.Call, kind kv.ItemKind, option string, writeValue func(*coordinator.Entry)) error {
+func writeRandomItems(c *command.Call, kind kv.ItemKind, option string, writeValue func(*entry)) error {
 	withValues := c.IsOption(3, option)
 	if len(c.Args) > 4 || len(c.Args) == 4 && !withValues {
 		return proto.ErrSyntax

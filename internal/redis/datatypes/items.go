@@ -54,24 +54,31 @@ func unescapeName(name string) string {
 	return name
 }
 
-// withClientNames converts the items' stored (escaped or shortened) names back to the names that the client
-// gave. It changes a copy of the slice, because a transaction's write buffer may return the original again
-// for a later read.
-func withClientNames(items []coordinator.Entry) []coordinator.Entry {
-	if !slices.ContainsFunc(items, func(i coordinator.Entry) bool { return isLongName(i.Name) || unescapeName(i.Name) != i.Name }) {
-		return items
+// An entry is an item under the name that the client gave. A listing holds many, so it has less than half the size of a
+// [coordinator.Entry].
+type entry struct {
+	Name   string
+	Data   []byte
+	Exists bool
+}
+
+// convertEntry undoes the escaping and the shortening of a stored name.
+func convertEntry(stored *coordinator.Entry) entry {
+	return entry{Name: unescapeName(kv.FullName(stored.Name, stored.NameTail)), Data: stored.Data, Exists: stored.Exists}
+}
+
+func appendEntries(dst []entry, stored []coordinator.Entry) []entry {
+	dst = slices.Grow(dst, len(stored))
+	for i := range stored {
+		dst = append(dst, convertEntry(&stored[i]))
 	}
-	items = slices.Clone(items)
-	for i := range items {
-		items[i].Name, items[i].NameTail = unescapeName(kv.FullName(items[i].Name, items[i].NameTail)), ""
-	}
-	return items
+	return dst
 }
 
 // readItems reads the named items and returns one entry for each element of names, in the same order, even if
 // the item does not exist.
-func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordinator.Entry, error) {
-	found := make([]coordinator.Entry, len(names))
+func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) ([]entry, error) {
+	found := make([]entry, len(names))
 	items, at := make([]coordinator.Item, 0, len(names)), make([]int, 0, len(names))
 	repeats := findRepeats(names)
 	for i, name := range names {
@@ -87,8 +94,8 @@ func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) (
 		if err != nil {
 			return nil, err
 		}
-		for i, item := range withClientNames(got.Items) {
-			if found[at[i]] = item; isLongName(some[i].Name) { // long names are stored shortened, so restore the full name
+		for i := range got.Items {
+			if found[at[i]] = convertEntry(&got.Items[i]); isLongName(some[i].Name) { // long names are stored shortened, so restore the full name
 				found[at[i]].Name = string(names[at[i]])
 			}
 		}
@@ -142,20 +149,20 @@ func writeItemCount(c *command.Call, kind kv.ItemKind) error {
 	return err
 }
 
-// itemOverhead is the approximate memory of an item apart from its name and value, in bytes.
+// itemOverhead is the approximate memory of an item apart from its name and value, in bytes. It allows for a slice that grows.
 const itemOverhead = 128
 
 // itemsMemory estimates the memory of the items plus that of a reply that contains them.
-func itemsMemory(items []coordinator.Entry) (size int) {
+func itemsMemory(items []entry) (size int) {
 	for i := range items {
-		size += itemOverhead + 2*(len(items[i].Name)+len(items[i].NameTail)+len(items[i].Data))
+		size += itemOverhead + 2*(len(items[i].Name)+len(items[i].Data))
 	}
 	return size
 }
 
 // listItems reads the items in a range page by page, up to the range's limit, or all if the limit is 0. If
 // noValues is true, large values may be omitted.
-func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) (all []coordinator.Entry, err error) {
+func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) (all []entry, err error) {
 	limit := r.Limit
 	for {
 		r.Limit = coordinator.MaxRange
@@ -167,17 +174,17 @@ func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) 
 			return nil, err
 		}
 		page := got.Pages[0]
-		if err := c.Reserve(itemsMemory(page.Items)); err != nil {
+		all = appendEntries(all, page.Items)
+		if err := c.Reserve(itemsMemory(all[len(all)-len(page.Items):])); err != nil {
 			return nil, err
 		}
-		all = append(all, withClientNames(page.Items)...)
 		if r.From = page.Next; r.From == "" || len(all) == limit {
 			break
 		}
 	}
 	// Long names are stored shortened, which changes their order, so sort by full name as Redis does.
-	if slices.ContainsFunc(all, func(i coordinator.Entry) bool { return isLongName(i.Name) }) {
-		slices.SortFunc(all, func(a, b coordinator.Entry) int { return strings.Compare(a.Name, b.Name) })
+	if slices.ContainsFunc(all, func(i entry) bool { return isLongName(i.Name) }) {
+		slices.SortFunc(all, func(a, b entry) int { return strings.Compare(a.Name, b.Name) })
 	}
 	return all, nil
 }
@@ -187,7 +194,7 @@ const maxSampleSize = 1 << 20
 
 // sampleItems returns random items of the command's key: up to n distinct ones, or -n that may repeat if n is
 // negative. It takes a small sample of a large collection without listing the collection.
-func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Entry, error) {
+func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*entry, error) {
 	if n >= -maxSampleSize {
 		if items, ok, err := sampleAtReplicas(c, kind, n); ok || err != nil {
 			return pointersTo(items), err
@@ -209,9 +216,9 @@ func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*
 }
 
 // pointersTo returns a pointer to each item. Sampling pointers saves memory: SRANDMEMBER can ask for a
-// million items with repeats, which take 8 MB as pointers and over 100 MB as copies.
-func pointersTo(items []coordinator.Entry) []*coordinator.Entry {
-	pointers := make([]*coordinator.Entry, len(items))
+// million items with repeats, which take 8 MB as pointers and 48 MB as copies.
+func pointersTo(items []entry) []*entry {
+	pointers := make([]*entry, len(items))
 	for i := range items {
 		pointers[i] = &items[i]
 	}
@@ -219,7 +226,7 @@ func pointersTo(items []coordinator.Entry) []*coordinator.Entry {
 }
 
 // writeSampleNames writes the name of each sampled item.
-func writeSampleNames(c *command.Call, items []*coordinator.Entry) {
+func writeSampleNames(c *command.Call, items []*entry) {
 	for _, item := range items {
 		c.WriteText(item.Name)
 	}
@@ -284,7 +291,7 @@ func removeNamedItems(c *command.Call, kind kv.ItemKind) error {
 }
 
 // writeNamedItems implements HMGET, SMISMEMBER and ZMSCORE. The function show writes one item to the reply.
-func writeNamedItems(c *command.Call, kind kv.ItemKind, show func(coordinator.Entry)) error {
+func writeNamedItems(c *command.Call, kind kv.ItemKind, show func(entry)) error {
 	c.WriteArray(len(c.Args) - 2)
 	for part := range slices.Chunk(c.Args[2:], command.ArgsPerPart) {
 		found, err := readItems(c, c.Key(1), kind, part...)
@@ -300,7 +307,7 @@ func writeNamedItems(c *command.Call, kind kv.ItemKind, show func(coordinator.En
 
 // scanItems implements HSCAN, SSCAN and ZSCAN. The function show writes one item to the reply, and the
 // argument values says how many reply elements that takes.
-func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordinator.Entry)) error {
+func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(entry)) error {
 	s, err := parseScanOptions(c, 3)
 	if err != nil {
 		return err
@@ -312,7 +319,7 @@ func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordina
 		return err
 	}
 	if s.pattern != nil {
-		items = slices.DeleteFunc(items, func(i coordinator.Entry) bool { return !proto.Match(s.pattern, []byte(i.Name)) })
+		items = slices.DeleteFunc(items, func(i entry) bool { return !proto.Match(s.pattern, []byte(i.Name)) })
 	}
 	c.WriteArray(2)
 	c.WriteText(strconv.FormatUint(next, 10))
@@ -325,7 +332,7 @@ func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordina
 
 // scanItemPage returns the items of a range that follow the command's cursor, and the cursor of the next
 // page. A script or transaction that runs atomically cannot store a cursor, so it gets all items in one page.
-func scanItemPage(c *command.Call, r coordinator.Range, noValues bool) (items []coordinator.Entry, next uint64, err error) {
+func scanItemPage(c *command.Call, r coordinator.Range, noValues bool) (items []entry, next uint64, err error) {
 	key := c.Key(1)
 	scope := key.Bucket + "\x00" + r.Kind.String() + "\x00" + key.Name
 	from, err := loadCursor(c, 2, scope)
@@ -340,13 +347,14 @@ func scanItemPage(c *command.Call, r coordinator.Range, noValues bool) (items []
 	r.From = max(r.From, from)
 	got, err := c.Read(coordinator.Query{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
 	if err == nil {
-		err = c.Reserve(itemsMemory(got.Pages[0].Items))
+		items = appendEntries(nil, got.Pages[0].Items)
+		err = c.Reserve(itemsMemory(items))
 	}
 	if err != nil {
 		return nil, 0, err
 	}
 	next, err = saveCursor(c, scope, got.Pages[0].Next)
-	return withClientNames(got.Pages[0].Items), next, err
+	return items, next, err
 }
 
 // prefixRange returns the range of item names that begin with prefix.
@@ -363,7 +371,7 @@ func prefixRange(prefix string) coordinator.Range {
 }
 
 // writeNames writes the name of each item.
-func writeNames(c *command.Call, items []coordinator.Entry) {
+func writeNames(c *command.Call, items []entry) {
 	for i := range items {
 		c.WriteText(items[i].Name)
 	}

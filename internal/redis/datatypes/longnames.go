@@ -101,7 +101,7 @@ func rankCorrection(c *command.Call, key kv.Key, name string, score float64, rev
 }
 
 // listByName is like listItems for a range whose bounds may be names over 2 KiB, which are stored shortened.
-func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coordinator.Entry, err error) {
+func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []entry, err error) {
 	stored := r
 	if isLongName(r.To) {
 		stored.To = tieRange(r.To).To
@@ -112,7 +112,7 @@ func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coord
 		}
 		stored.From = tieRange(r.From).To
 	}
-	var rest []coordinator.Entry
+	var rest []entry
 	if stored.To == "" || stored.From < stored.To {
 		rest, err = listItems(c, key, stored, false)
 	}
@@ -121,12 +121,12 @@ func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coord
 	if n := len(rest); n > 0 && n == r.Limit && isLongName(escapeName(rest[n-1].Name)) {
 		last := escapeName(rest[n-1].Name)
 		first := tieRange(last).From
-		items = append(items, slices.DeleteFunc(rest, func(i coordinator.Entry) bool { return escapeName(i.Name) >= first })...)
+		items = append(items, slices.DeleteFunc(rest, func(i entry) bool { return escapeName(i.Name) >= first })...)
 		rest, err = listTie(c, key, r.Kind, last)
 	}
 	items = append(items, rest...)
 	if isLongName(r.From) || isLongName(r.To) {
-		items = slices.DeleteFunc(items, func(i coordinator.Entry) bool {
+		items = slices.DeleteFunc(items, func(i entry) bool {
 			return escapeName(i.Name) < r.From || r.To != "" && escapeName(i.Name) >= r.To
 		})
 	}
@@ -135,7 +135,7 @@ func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coord
 
 // listTie returns all items whose names are longer than 2 KiB and share their first 2 KiB with the given
 // name. These items are stored in hash order, so they must be sorted together.
-func listTie(c *command.Call, key kv.Key, kind kv.ItemKind, name string) ([]coordinator.Entry, error) {
+func listTie(c *command.Call, key kv.Key, kind kv.ItemKind, name string) ([]entry, error) {
 	tie := tieRange(name)
 	tie.Kind = kind
 	return listItems(c, key, tie, false)

@@ -26,7 +26,7 @@ const (
 type operand struct {
 	key     kv.Key
 	kind    kv.ItemKind
-	members []coordinator.Entry // those that have been read, in bytewise order
+	members []entry // those that have been read, in bytewise order
 	isWhole bool                // all members have been read
 	counted int                 // the number of members, or 0 if they have not been counted
 }
@@ -121,7 +121,7 @@ func (o *operand) countMembers(c *command.Call) error {
 }
 
 // findMembers reads those of the wanted members that o has, or all its members if that is cheaper.
-func (o *operand) findMembers(c *command.Call, wanted []coordinator.Entry) error {
+func (o *operand) findMembers(c *command.Call, wanted []entry) error {
 	if len(wanted) > maxSmallOperand {
 		if err := o.countMembers(c); err != nil {
 			return err
@@ -138,7 +138,7 @@ func (o *operand) findMembers(c *command.Call, wanted []coordinator.Entry) error
 	if err != nil {
 		return err
 	}
-	o.members = slices.Clone(slices.DeleteFunc(found, func(m coordinator.Entry) bool { return !m.Exists }))
+	o.members = slices.Clone(slices.DeleteFunc(found, func(m entry) bool { return !m.Exists }))
 	return c.Reserve(itemsMemory(o.members))
 }
 

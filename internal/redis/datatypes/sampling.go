@@ -29,13 +29,13 @@ const (
 
 // sampleAtReplicas is [sampleItems] with items that the replicas pick. ok is false if listing the collection is cheaper.
 // That can also turn out on the way: picks miss if the collection shrinks, and are slow if its index does not fit in memory.
-func sampleAtReplicas(c *command.Call, kind kv.ItemKind, n int64) (items []coordinator.Entry, ok bool, err error) {
+func sampleAtReplicas(c *command.Call, kind kv.ItemKind, n int64) (items []entry, ok bool, err error) {
 	size, err := c.Count(c.Key(1), kind)
 	if err != nil || size <= maxListedForSample || uint64(max(n, -n)) > size/pickCost {
 		return nil, false, err
 	}
 	want, met := int(max(n, -n)), map[string]bool{}
-	isUnwanted := func(item coordinator.Entry) bool {
+	isUnwanted := func(item entry) bool {
 		isRepeat := met[item.Name]
 		met[item.Name] = true
 		return !item.Exists || (isRepeat && n > 0)
@@ -61,7 +61,7 @@ func sampleAtReplicas(c *command.Call, kind kv.ItemKind, n int64) (items []coord
 
 // pickItems returns up to count random items, which may repeat. It reads them again by name, because an item that only one
 // replica has picked may no longer exist.
-func pickItems(c *command.Call, kind kv.ItemKind, count int) ([]coordinator.Entry, error) {
+func pickItems(c *command.Call, kind kv.ItemKind, count int) ([]entry, error) {
 	ranges := make([]coordinator.Range, count)
 	for i := range ranges {
 		ranges[i] = coordinator.Range{Kind: kind, RandomStart: 1 + rand.Uint32N(math.MaxUint32), Limit: 1}
@@ -75,7 +75,7 @@ func pickItems(c *command.Call, kind kv.ItemKind, count int) ([]coordinator.Entr
 		}
 		size := 0
 		for _, page := range got.Pages {
-			for _, item := range withClientNames(page.Items) {
+			for _, item := range appendEntries(nil, page.Items) {
 				names[i], size = append(names[i], []byte(item.Name)), size+itemOverhead+len(item.Name)
 			}
 		}

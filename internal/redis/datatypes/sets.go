@@ -93,7 +93,7 @@ func handleSIsMember(c *command.Call) error {
 }
 
 func handleSMIsMember(c *command.Call) error {
-	return writeNamedItems(c, kv.ItemSet, func(m coordinator.Entry) { c.WriteBool(m.Exists) })
+	return writeNamedItems(c, kv.ItemSet, func(m entry) { c.WriteBool(m.Exists) })
 }
 
 func handleSMembers(c *command.Call) error {
@@ -107,7 +107,7 @@ func handleSMembers(c *command.Call) error {
 }
 
 func handleSScan(c *command.Call) error {
-	return scanItems(c, kv.ItemSet, 1, func(m coordinator.Entry) { c.WriteText(m.Name) })
+	return scanItems(c, kv.ItemSet, 1, func(m entry) { c.WriteText(m.Name) })
 }
 
 func handleSRandMember(c *command.Call) error {

@@ -104,17 +104,17 @@ func handleGet(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	writeEntry(c, got.Own)
+	writeOrNull(c, got.Own.Data, got.Own.Exists)
 	return nil
 }
 
-// writeEntry writes the value of a key or an item, or a null if it does not exist.
-func writeEntry(c *command.Call, s coordinator.Entry) {
-	if !s.Exists {
+// writeOrNull writes the value of a key or an item, or a null if it does not exist.
+func writeOrNull(c *command.Call, data []byte, exists bool) {
+	if !exists {
 		c.WriteNull()
 		return
 	}
-	c.WriteBulk(s.Data)
+	c.WriteBulk(data)
 }
 
 // setOptions holds the options of SET.
@@ -149,7 +149,7 @@ func handleSet(c *command.Call) error {
 	}
 	switch {
 	case s.get:
-		writeEntry(c, old.Own)
+		writeOrNull(c, old.Own.Data, old.Own.Exists)
 	case written:
 		c.WriteOK()
 	default:
@@ -231,7 +231,7 @@ func swapValue(c *command.Call, op coordinator.Op) error {
 	if err == nil && (old.Own.Exists || op.Verb == coordinator.VerbSet) {
 		_, err = c.Mutate(c.Key(1), coordinator.PreconditionKind, op)
 	}
-	writeEntry(c, old.Own)
+	writeOrNull(c, old.Own.Data, old.Own.Exists)
 	return err
 }
 
@@ -261,7 +261,7 @@ func handleGetEx(c *command.Call) error {
 			return err
 		}
 	}
-	writeEntry(c, got.Own)
+	writeOrNull(c, got.Own.Data, got.Own.Exists)
 	return nil
 }
 

@@ -18,7 +18,7 @@ const shortNameRange = 64
 
 // listOrFindScore returns the score that all members share, if the range is long and the score index can serve it. Otherwise
 // it returns all members in the range.
-func listOrFindScore(c *command.Call, key kv.Key, r coordinator.Range) (items []coordinator.Entry, score *float64, err error) {
+func listOrFindScore(c *command.Call, key kv.Key, r coordinator.Range) (items []entry, score *float64, err error) {
 	r.Kind = kv.ItemZSet
 	if c.HasHomes() && !isLongName(r.From) && !isLongName(r.To) { // the index has only the shortened form of a long name
 		probe := r

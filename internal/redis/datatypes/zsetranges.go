@@ -309,7 +309,7 @@ func selectByName(c *command.Call, key kv.Key, s selection) ([]coordinator.Score
 }
 
 // applyOrderAndLimit selects from the items of a lexicographic range, which are in ascending order.
-func (s *selection) applyOrderAndLimit(items []coordinator.Entry) []coordinator.ScoredMember {
+func (s *selection) applyOrderAndLimit(items []entry) []coordinator.ScoredMember {
 	if s.reverse {
 		slices.Reverse(items)
 	}

@@ -80,7 +80,7 @@ func rewriteWithout(c *command.Call, key kv.Key, members []coordinator.ScoredMem
 		if err != nil {
 			return err
 		}
-		for _, m := range withClientNames(got.Pages[0].Items) {
+		for _, m := range appendEntries(nil, got.Pages[0].Items) {
 			if !removed[m.Name] {
 				ops = append(ops, itemOp(coordinator.Op{Verb: coordinator.VerbSet, Value: m.Data}, kv.ItemZSet, m.Name))
 			}

@@ -166,7 +166,7 @@ func parseZAddOptions(c *command.Call) (a zaddOptions, err error) {
 }
 
 // allowsScore reports whether the options allow setting a member to the given score.
-func (a *zaddOptions) allowsScore(old coordinator.Entry, score float64) bool {
+func (a *zaddOptions) allowsScore(old entry, score float64) bool {
 	if !old.Exists {
 		return !a.present
 	}
@@ -212,9 +212,9 @@ func handleZAdd(c *command.Call) error {
 }
 
 // readOld returns the members' current state if the command depends on it, and otherwise empty entries.
-func (a *zaddOptions) readOld(c *command.Call, members [][]byte) ([]coordinator.Entry, error) {
+func (a *zaddOptions) readOld(c *command.Call, members [][]byte) ([]entry, error) {
 	if !a.isConditional() {
-		return make([]coordinator.Entry, len(members)), nil
+		return make([]entry, len(members)), nil
 	}
 	return readItems(c, c.Key(1), kv.ItemZSet, members...)
 }
@@ -227,7 +227,7 @@ func setScores(c *command.Call, a *zaddOptions, members [][]byte, scores []float
 		return 0, err
 	}
 	set := newOpSet(len(members))
-	now := make(map[string]coordinator.Entry, len(members)) // latest state of each member, because the command may repeat a member
+	now := make(map[string]entry, len(members)) // latest state of each member, because the command may repeat a member
 	changed := 0
 	for i, score := range scores {
 		name := string(members[i])
@@ -242,7 +242,7 @@ func setScores(c *command.Call, a *zaddOptions, members [][]byte, scores []float
 			changed++
 		}
 		op := setScoreOp(name, score)
-		now[name] = coordinator.Entry{Exists: true, Data: op.Value}
+		now[name] = entry{Exists: true, Data: op.Value}
 		set.putOp(op)
 	}
 	created, err := set.countCreated(c)
@@ -259,7 +259,7 @@ func setScoreOp(member string, score float64) coordinator.Op {
 }
 
 // addScore implements ZADD with the option INCR.
-func addScore(c *command.Call, a *zaddOptions, old coordinator.Entry, member string, by float64) error {
+func addScore(c *command.Call, a *zaddOptions, old entry, member string, by float64) error {
 	if a.isConditional() && !a.allowsScore(old, scoreOf(old)+by) {
 		c.WriteNull()
 		return nil
@@ -302,7 +302,7 @@ func handleZIncrBy(c *command.Call) error {
 }
 
 // scoreOf returns the score of a member, or 0 if the member does not exist.
-func scoreOf(m coordinator.Entry) float64 {
+func scoreOf(m entry) float64 {
 	n, err := kv.ParseNumber(string(m.Data))
 	if err != nil {
 		return 0
@@ -310,7 +310,7 @@ func scoreOf(m coordinator.Entry) float64 {
 	return clientScore(n.Float())
 }
 
-func writeScore(c *command.Call, m coordinator.Entry) {
+func writeScore(c *command.Call, m entry) {
 	if !m.Exists {
 		c.WriteNull()
 		return
@@ -328,18 +328,18 @@ func handleZScore(c *command.Call) error {
 }
 
 func handleZMScore(c *command.Call) error {
-	return writeNamedItems(c, kv.ItemZSet, func(m coordinator.Entry) { writeScore(c, m) })
+	return writeNamedItems(c, kv.ItemZSet, func(m entry) { writeScore(c, m) })
 }
 
 func handleZScan(c *command.Call) error {
-	return scanItems(c, kv.ItemZSet, 2, func(m coordinator.Entry) {
+	return scanItems(c, kv.ItemZSet, 2, func(m entry) {
 		c.WriteText(m.Name)
 		c.WriteText(proto.FormatDouble(scoreOf(m)))
 	})
 }
 
 func handleZRandMember(c *command.Call) error {
-	return writeRandomItems(c, kv.ItemZSet, "WITHSCORES", func(member *coordinator.Entry) { c.WriteDouble(scoreOf(*member)) })
+	return writeRandomItems(c, kv.ItemZSet, "WITHSCORES", func(member *entry) { c.WriteDouble(scoreOf(*member)) })
 }
 
 // maxStoredScore is the highest score that is stored. It represents infinity, which JSON cannot express.
