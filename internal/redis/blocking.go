@@ -27,6 +27,12 @@ const maxBlockingKeys = 65_536
 
 // runBlocking runs a command that blocks if it finds no data.
 func (c *call) runBlocking(cmd *command.Spec) error {
+	if len(c.Args) > maxBlockingKeys {
+		if keys := len(cmd.Keys.Positions(c.Args)); keys > maxBlockingKeys {
+			return proto.Errorf("a blocking command can wait for at most %d keys, but this one names %d: spread them over several connections",
+				maxBlockingKeys, keys)
+		}
+	}
 	err := c.validateArgs(cmd)
 	if err == nil {
 		err = c.client.ensureDatabase(c.Ctx) // may change the client's bucket, which splitByKey uses
@@ -287,10 +293,6 @@ func (c *call) splitByKey(cmd *command.Spec) (all []keyCommand, err error) {
 			after = suffix[i : i+1]
 		} else if seen[key] {
 			continue
-		}
-		if len(all) == maxBlockingKeys {
-			return nil, proto.Errorf("a blocking command can wait for at most %d keys, but this one names %d: spread them over several connections",
-				maxBlockingKeys, len(at))
 		}
 		seen[key] = true
 		all = append(all, keyCommand{key, key, slices.Concat(prefix, c.Args[position:position+1], after)})

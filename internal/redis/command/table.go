@@ -110,7 +110,11 @@ func (k KeySpec) Positions(args [][]byte) (at []int) {
 		}
 		k.First, last, k.Step = streams+1, streams+(len(args)-streams-1)/2, 1
 	}
-	for i := k.First; k.First > 0 && i <= last && i < len(args); i += k.Step {
+	if last = min(last, len(args)-1); k.First <= 0 || last < k.First {
+		return at
+	}
+	at = slices.Grow(at, last-k.First+1)
+	for i := k.First; i <= last; i += k.Step {
 		at = append(at, i)
 	}
 	return at
