@@ -33,8 +33,12 @@ type Source interface {
 	ReserveMemory(n int) error
 }
 
-// itemBytes is the memory of a buffered item, apart from its name and its values.
-const itemBytes = 800
+const (
+	// itemBytes is the memory of a buffered item, apart from its name and its values.
+	itemBytes = 800
+	// replacedItemBytes is added when a stored item of a collection changes, because the buffer then holds two records.
+	replacedItemBytes = 500
+)
 
 // WriteBuffer is the private view that an atomic command or script has of one key: the stored records with
 // its own uncommitted writes applied. The buffer reads the clock only once, at the first access, so nothing

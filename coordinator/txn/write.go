@@ -195,6 +195,9 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 	if err == nil && op.Verb == kv.VerbSet {
 		err = buf.source.ReserveMemory(len(op.Value) - len(it.op.Value))
 	}
+	if err == nil && it.collection != nil && it.op.Verb == 0 && it.existed() {
+		err = buf.source.ReserveMemory(replacedItemBytes)
+	}
 	if err != nil {
 		return done, err
 	}

@@ -257,6 +257,10 @@ func sampleSlice[T any](all []T, count int64) ([]T, error) {
 
 // removeItems removes the named items and returns how many of them existed.
 func removeItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...string) (int, error) {
+	if c.InProcedure && len(names) > command.ArgsPerPart { // the write buffer refuses too many before all operations are built
+		removed, err := sumParts(names, func(part []string) (int, error) { return removeItems(c, key, kind, part...) })
+		return int(removed), err
+	}
 	ops := make([]coordinator.Op, 0, len(names))
 	for _, name := range names {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: storedItem(kind, name)})
@@ -266,7 +270,7 @@ func removeItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...string)
 }
 
 // sumParts calls count for each part of the arguments, and adds up the results. See [command.ArgsPerPart].
-func sumParts(args [][]byte, count func(part [][]byte) (int, error)) (sum int64, err error) {
+func sumParts[T any](args []T, count func(part []T) (int, error)) (sum int64, err error) {
 	for part := range slices.Chunk(args, command.ArgsPerPart) {
 		n, err := count(part)
 		if sum += int64(n); err != nil {
