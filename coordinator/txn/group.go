@@ -24,8 +24,8 @@ type Group struct {
 	uncounted, unsaved []*groupBuffer
 }
 
-// keyBytes is the memory of a key's buffer and transaction, apart from its name and its values.
-const keyBytes = 3700
+// KeyBytes is the memory of a key's buffer and transaction, apart from its name and its values.
+const KeyBytes = 3700
 
 // groupBuffer is the buffer of one key, with its share of the group's totals.
 type groupBuffer struct {
@@ -59,7 +59,7 @@ func (g *Group) bufferFor(key kv.Key) (*WriteBuffer, error) {
 	if group, ok := key.Group(); !ok || group != g.txn.Key {
 		return nil, errOtherGroup(key)
 	}
-	if err := g.txn.ReserveMemory(keyBytes + len(key.Name)); err != nil {
+	if err := g.txn.ReserveMemory(KeyBytes + len(key.Name)); err != nil {
 		return nil, err
 	}
 	t, err := g.txn.At(key)

@@ -95,8 +95,8 @@ func (c *Call) ReadContents(key kv.Key) ([]coordinator.Op, error) {
 	return ops, err
 }
 
-// opBytes is the memory of a [coordinator.Op], apart from its name and value.
-const opBytes = 160
+// opBytes is the memory of a [coordinator.Op] and of the stored record that its value points into, apart from its name and value.
+const opBytes = 256
 
 // contentsReader is a [collections.Reader] that uses the context, options and memory of a session.
 type contentsReader struct{ session Session }

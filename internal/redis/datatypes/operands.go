@@ -27,8 +27,8 @@ type operand struct {
 	key     kv.Key
 	kind    kv.ItemKind
 	members []entry // those that have been read, in bytewise order
-	isWhole bool                // all members have been read
-	counted int                 // the number of members, or 0 if they have not been counted
+	isWhole bool    // all members have been read
+	counted int     // the number of members, or 0 if they have not been counted
 }
 
 // baseFinder returns the base among the operands. A union has no base, and so a nil baseFinder.

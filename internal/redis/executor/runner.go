@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -243,14 +244,22 @@ const (
 
 // reserveArguments reserves the memory that a command with many arguments needs before it reads anything.
 func (e *execution) reserveArguments(c *command.Call, cmd *command.Spec) error {
-	err := c.Reserve(argumentBytes * len(c.Args))
-	if err != nil || cmd.Keys == command.OneKey || e.txn == nil {
+	if cmd.Keys == command.OneKey || e.txn == nil {
+		return c.Reserve(argumentBytes * len(c.Args))
+	}
+	keys, perKey, buffers := len(cmd.Keys.Positions(c.Args)), namedKeyBytes, 0
+	if cmd.Blocking != nil && cmd.Blocking.Kind != kv.ItemStream {
+		perKey += blockedKeyBytes
+	}
+	// Check that all buffers would fit, so that too many keys are refused before the first is opened. But a script may not use all
+	// its keys, and an earlier command may have opened them.
+	if cmd.Flags&command.NoScript == 0 && !e.txn.UsesMuchMemory() {
+		buffers = keys * txn.KeyBytes
+	}
+	if err := e.txn.ReserveMemory(keys*perKey + buffers); err != nil {
 		return err
 	}
-	if cmd.Blocking != nil {
-		return e.txn.ReserveMemory((namedKeyBytes + blockedKeyBytes) * len(c.Args))
-	}
-	return e.txn.ReserveMemory(namedKeyBytes * len(c.Args))
+	return cmp.Or(e.txn.ReserveMemory(-buffers), c.Reserve(argumentBytes*len(c.Args)))
 }
 
 // runCommand runs one Redis command. If the command fails through its own fault, the reply holds the error. A

@@ -68,6 +68,7 @@ func parseStreamID(arg []byte, number uint64) (id streamID, err error) {
 // parseStreamIDs parses IDs up to the first argument that is not an ID. It returns those IDs even if there is
 // an error.
 func parseStreamIDs(args [][]byte) (ids []streamID, err error) {
+	ids = make([]streamID, 0, len(args))
 	for _, arg := range args {
 		id, err := parseStreamID(arg, 0)
 		if err != nil {
