@@ -399,7 +399,7 @@ var featureRows = []row{
 	{
 		number:   32,
 		promise:  "Celery and BullMQ each run 50,000 jobs exactly once, while nodes other than their own are killed.",
-		short:    promiseTest("JobQueues", 500),
+		short:    promiseTest("JobQueues", 2000),
 		full:     promiseTest("JobQueues", 50000),
 		headline: []string{firstClause},
 		quiet:    true, // on a busy machine, commands time out, and Celery then restarts its workers and repeats their jobs
