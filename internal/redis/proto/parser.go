@@ -3,6 +3,7 @@ package proto
 import (
 	"bytes"
 	"fmt"
+	"slices"
 	"math"
 	"strconv"
 )
@@ -41,6 +42,8 @@ const (
 	maxSkipped = 512 << 20
 	// maxArgs is the number of arguments beyond which a command is a protocol error.
 	maxArgs = 1 << 20
+	// maxKeptSpans limits the capacity of [Parser.Spans] that is reused for the next command.
+	maxKeptSpans = 1 << 14
 )
 
 // protocolError is an error after which the start of the next command is unknown, so the connection must be
@@ -101,6 +104,9 @@ func (p *Parser) readCommandHeader(b []byte) (bool, error) {
 
 // StartCommand resets the parser for a new command at the current position.
 func (p *Parser) StartCommand() {
+	if cap(p.Spans) > maxKeptSpans { // the command that they belong to needs the memory while it runs
+		p.Spans = nil
+	}
 	p.start, p.ArgsLeft, p.argLength, p.size, p.Spans, p.Rejection = p.Pos, 0, unknownLength, 0, p.Spans[:0], nil
 }
 
@@ -132,6 +138,10 @@ func (p *Parser) readArgument(b []byte) (bool, error) {
 	}
 	if b[end] != '\r' || b[end+1] != '\n' {
 		return false, protocolError("an argument is longer than its declared length")
+	}
+	// Grow by doubling, but never by the declared number of arguments alone, which costs a client nothing.
+	if len(p.Spans) == cap(p.Spans) {
+		p.Spans = slices.Grow(p.Spans, min(len(p.Spans), p.ArgsLeft))
 	}
 	p.Spans = append(p.Spans, Span{p.Pos, end})
 	p.Pos, p.size = end+2, p.size+p.argLength
