@@ -3,8 +3,8 @@ package proto
 import (
 	"bytes"
 	"fmt"
-	"slices"
 	"math"
+	"slices"
 	"strconv"
 )
 
