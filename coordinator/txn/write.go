@@ -192,11 +192,8 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 		by.Stamp++
 	}
 	next, done, err := by.Apply(buf.key, op, it.current)
-	if err == nil && op.Verb == kv.VerbSet {
-		err = buf.source.ReserveMemory(len(op.Value) - len(it.op.Value))
-	}
-	if err == nil && it.collection != nil && it.op.Verb == 0 && it.existed() {
-		err = buf.source.ReserveMemory(replacedItemBytes)
+	if err == nil {
+		err = buf.source.ReserveMemory(it.estimateGrowth(op))
 	}
 	if err != nil {
 		return done, err
@@ -213,6 +210,17 @@ func (buf *WriteBuffer) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
 	}
 	buf.foldOp(it, op, done)
 	return done, nil
+}
+
+// estimateGrowth returns how many more bytes the item holds after op. The result may be negative.
+func (i *item) estimateGrowth(op *kv.Op) (n int) {
+	if op.Verb == kv.VerbSet {
+		n = len(op.Value) - len(i.op.Value)
+	}
+	if i.collection != nil && i.op.Verb == 0 && i.existed() {
+		n += replacedItemBytes
+	}
+	return n
 }
 
 // foldOp combines op, which was just applied with the result done, with the item's earlier buffered operation.

@@ -6,6 +6,7 @@
 package exportfile
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -165,11 +166,8 @@ func ParseLine(b []byte) (*Line, error) {
 	if err := (kv.Key{Bucket: "any", Name: string(l.Key)}).Validate(); err != nil {
 		return nil, err
 	}
-	if err := l.checkType(); err != nil {
+	if err := cmp.Or(l.checkType(), l.checkIndex()); err != nil {
 		return nil, err
-	}
-	if l.Index < 0 || l.Index > 0 && (l.Part == 0 || l.Type != TypeValue) {
-		return nil, errors.New(`invalid "index": set it only in a line of type value, to the number of siblings in earlier lines`)
 	}
 	switch l.Type {
 	case TypeValue:
@@ -225,6 +223,13 @@ func (l *Line) checkType() error {
 		case !matches && f.given:
 			return fmt.Errorf("%q does not belong in a line of type %.50q: set the type to %q", f.name, l.Type, f.lineType)
 		}
+	}
+	return nil
+}
+
+func (l *Line) checkIndex() error {
+	if l.Index < 0 || l.Index > 0 && (l.Part == 0 || l.Type != TypeValue) {
+		return errors.New(`invalid "index": set it only in a line of type value, to the number of siblings in earlier lines`)
 	}
 	return nil
 }

@@ -155,7 +155,7 @@ func TestSiblingsOfSeveralReplicasAreMovable(t *testing.T) {
 	t.Parallel()
 	c := startBackupNodes(t, 2, node.RepairOptions{}, func(cfg *node.Config) { cfg.Defaults.N, cfg.Async = 1, true })
 	const count = 3 * coordinator.ObjectBytes / node.DefaultMaxValue
-	var lines []string
+	lines := make([]string, 0, count)
 	for i := range count {
 		data := strings.Repeat(strconv.Itoa(i%2), node.DefaultMaxValue) // equal siblings must not be taken for a retry
 		lines = append(lines, fmt.Sprintf(`{"key":"k","type":"value","part":%d,"index":%[1]d,"values":[{"data":%q}]}`, i, data))
