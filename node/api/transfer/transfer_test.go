@@ -169,3 +169,22 @@ func TestCursorWithInvalidKey(t *testing.T) {
 		}
 	}
 }
+
+func TestExportRefusesSiblingsThatChangeBetweenLines(t *testing.T) {
+	sibling := coordinator.Value{Data: make([]byte, exportfile.MaxLineData/2+1)}
+	var etag uint64
+	e := &keyExport{service: &Service{Clock: kv.NewClock(time.Now)}, get: func(context.Context) (coordinator.GetResult, error) {
+		return coordinator.GetResult{Values: []coordinator.Value{sibling, sibling}, ETag: etag}, nil
+	}}
+	_, next, err := e.readValues(t.Context(), exportfile.Position{})
+	if err != nil || !next.More {
+		t.Fatalf("the first line: %+v, %v", next, err)
+	}
+	if line, end, err := e.readValues(t.Context(), next); err != nil || line.Index != 1 || len(line.Values) != 1 || end.More {
+		t.Errorf("the second line has %d siblings from %d: %+v, %v", len(line.Values), line.Index, end, err)
+	}
+	etag++
+	if _, _, err := e.readValues(t.Context(), next); !errors.Is(err, errSiblingsChanged) {
+		t.Errorf("after a change: %v", err)
+	}
+}
