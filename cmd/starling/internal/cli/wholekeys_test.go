@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -30,6 +31,29 @@ func formatSet(parts, membersPerPart, padding int) (lines []string) {
 		lines = append(lines, fmt.Sprintf(`{"key":"k","type":"set","part":%d,"members":[%s]}`, part, strings.Join(members, ",")))
 	}
 	return lines
+}
+
+// The key's lines fill three requests, and follow another expired key.
+func TestImportOfKeyWhoseFirstLinesHaveExpired(t *testing.T) {
+	t.Parallel()
+	c := startBackupNodes(t, 1, node.RepairOptions{})
+	const expired = `"expires":"2020-01-01T00:00:00Z"`
+	lines := []string{`{"key":"a","type":"value","values":[{"data":"a",` + expired + `}]}`}
+	for i := range 120 {
+		lines = append(lines, fmt.Sprintf(`{"key":"k","type":"value","part":%d,"index":%[1]d,"values":[{"data":"v",%s}]}`, i, expired))
+	}
+	for _, test := range []struct{ lastLine, counts, want string }{
+		{``, "0, expired: 2", `"values":[{"data":"old"}]`},
+		{`{"key":"k","type":"value","part":120,"index":120,"values":[{"data":"new"}]}`, "1, expired: 1", `"values":[{"data":"new"}]`},
+		{`{"key":"k","type":"set","part":120,"members":["new"]}`, "1, expired: 1", `"members":["new"]`},
+	} {
+		c.run("import", c.saveExport(`{"key":"k","type":"value","values":[{"data":"old"}]}`))
+		out := c.run("import", c.saveExport(append(slices.Clip(lines), test.lastLine)...), "--non-atomic")
+		got := c.exportLines("b")
+		if !strings.Contains(out, "into b: "+test.counts) || !strings.Contains(got, test.want) || strings.Count(got, `"key"`) != 1 {
+			t.Errorf("the import printed %q and left\n%s\nwant %s and only %s", out, got, test.counts, test.want)
+		}
+	}
 }
 
 func TestBulkWritesShowNoPartOfKey(t *testing.T) {

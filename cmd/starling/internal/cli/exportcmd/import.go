@@ -25,6 +25,7 @@ import (
 	"github.com/starling-kv/starling/internal/base/deadline"
 	"github.com/starling-kv/starling/internal/base/shell"
 	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/exportfile"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -218,7 +219,9 @@ type batcher struct {
 }
 
 // fillBatch returns the body of the next request, and the position in the input of each of its lines. The lines stay pending.
+// A request that ends within a key holds no other key.
 func (b *batcher) fillBatch(maxLines int) (body []byte, numbers []int, err error) {
+	var keyOffset, keyLine int // where the last key begins
 	for {
 		if len(numbers) == len(b.pending) {
 			if err := b.readLine(); err != nil || b.isAtEnd {
@@ -230,10 +233,33 @@ func (b *batcher) fillBatch(maxLines int) (body []byte, numbers []int, err error
 			if line.part > 0 && !b.allowsParts {
 				return nil, nil, base.Usagef("line %d: %w", line.number, base.StripErrorCode(wholekey.ErrNeedsParts))
 			}
+			if line.part > 0 && keyLine > 0 {
+				return body[:keyOffset], numbers[:keyLine], nil
+			}
 			return body, numbers, nil
+		}
+		if line.part == 0 {
+			keyOffset, keyLine = len(body), len(numbers)
 		}
 		body, numbers = append(append(body, line.text...), '\n'), append(numbers, line.number)
 	}
+}
+
+// finishBatch drops the lines of a request that has succeeded. If they began a key and had all expired, the target still has its
+// old data. The key's next line then becomes part 0, so that it replaces that data.
+func (b *batcher) finishBatch(lines int, done *schema.ImportResult) error {
+	if b.pending = slices.Delete(b.pending, 0, lines); done.Expired == 0 || len(b.pending) == 0 || b.pending[0].part == 0 {
+		return nil
+	}
+	next := &b.pending[0]
+	line, err := exportfile.ParseLine(next.text)
+	if err != nil || line.IsQueue() { // a list or stream expires as a whole
+		return err
+	}
+	line.Part, line.Index, next.part, done.Expired = 0, 0, 0, 0
+	next.text, err = exportfile.Encode(line)
+	next.text = bytes.TrimSpace(next.text)
+	return err
 }
 
 func (b *batcher) readLine() error {
@@ -287,8 +313,10 @@ func (c *cluster) sendBatches(ctx context.Context, b *batcher, name string, repo
 		if err := c.send(ctx, call, &done); err != nil {
 			return renumberError(base.StripErrorCode(err), numbers)
 		}
+		if err := b.finishBatch(len(numbers), &done); err != nil {
+			return err
+		}
 		report(done)
-		b.pending = slices.Delete(b.pending, 0, len(numbers))
 	}
 }
 
