@@ -138,7 +138,7 @@ func (l *redisWorkload) computeFigures() []Figure {
 	return []Figure{
 		{Text: fmt.Sprintf("%s in %s Redis commands; writes with an unknown outcome: %s",
 			english.Plural(violations, "violation", ""), formatCount(commands), formatCount(unknown))},
-		{Text: fmt.Sprintf("%s in %s objects from %s; %d more failed, and %d warned of inconsistency",
+		{Text: fmt.Sprintf("%s in %s objects from %s; %d backups failed, and %d warned of inconsistency",
 			english.Plural(b.verdict.Violations, "violation", ""), formatCount(b.verdict.Checked),
 			english.Plural(b.restored, "restored backup", ""), b.failed, b.warned)},
 	}

@@ -75,7 +75,7 @@ func TestRedisFiguresCountAllCheckers(t *testing.T) {
 	l.backups = backupResults{verdict: history.Verdict{Checked: 30, Violations: 2}, restored: 3, failed: 4, warned: 5}
 	figures := l.computeFigures()
 	wantFigure(t, figures[:1], "1 violation in 1,200 Redis commands", false)
-	wantFigure(t, figures[1:], "2 violations in 30 objects from 3 restored backups; 4 more failed, and 5 warned", false)
+	wantFigure(t, figures[1:], "2 violations in 30 objects from 3 restored backups; 4 backups failed, and 5 warned", false)
 }
 
 func TestCorruptValuesAreDetected(t *testing.T) {

@@ -108,7 +108,7 @@ func (r *Report) String() string {
 		faults = append(faults, fmt.Sprintf("%d %s", r.Faults[name], name))
 	}
 	linef("\nfaults: %s", cmp.Or(strings.Join(faults, ", "), "none"))
-	linef("requests: %s, of which %s failed, in %s", formatCount(r.Requests), formatCount(r.Failed), strings.Join(r.Buckets, " and "))
+	linef("requests: %s, of which %s failed\nbuckets: %s", formatCount(r.Requests), formatCount(r.Failed), strings.Join(r.Buckets, ", "))
 	for _, f := range r.Figures {
 		if linef("figure: %s", f.Text); f.Missed != "" {
 			linef("missed: the goal is %s", f.Missed)
