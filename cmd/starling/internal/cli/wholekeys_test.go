@@ -38,7 +38,7 @@ func TestImportOfKeyWhoseFirstLinesHaveExpired(t *testing.T) {
 	t.Parallel()
 	c := startBackupNodes(t, 1, node.RepairOptions{})
 	const expired = `"expires":"2020-01-01T00:00:00Z"`
-	lines := []string{`{"key":"a","type":"value","values":[{"data":"a",` + expired + `}]}`}
+	lines := append(make([]string, 0, 121), `{"key":"a","type":"value","values":[{"data":"a",`+expired+`}]}`)
 	for i := range 120 {
 		lines = append(lines, fmt.Sprintf(`{"key":"k","type":"value","part":%d,"index":%[1]d,"values":[{"data":"v",%s}]}`, i, expired))
 	}
