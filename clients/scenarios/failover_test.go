@@ -27,8 +27,10 @@ func TestNginxLeavesPausedNode(t *testing.T) {
 	local := nodes[0]
 	proxy := startFailoverProxy(t, cluster, nodes)
 
-	// The proxy is on the node's machine, but its clients may be anywhere.
-	proxy.expect(t, "GET /v1/kv/b/visits", "", http.StatusUnauthorized)
+	// The proxy is on the node's machine, but its clients may be anywhere. Release 0.8 trusts them all the same.
+	if !runsPreviousRelease(t, local.Listen) {
+		proxy.expect(t, "GET /v1/kv/b/visits", "", http.StatusUnauthorized)
+	}
 	cluster.MustCLI(local.Listen, "access", "open", "--secret-file="+filepath.Join(cluster.Dir, "secret"))
 
 	// This poll outlasts the probe's timeout, as any slow request may.
@@ -87,6 +89,9 @@ func TestNginxLeavesCutOffNode(t *testing.T) {
 // With its default buffers, nginx takes large response headers for a failure of the node.
 func TestNginxPassesLargeMetadata(t *testing.T) {
 	node := clustertest.New(t, 1, 1).StartFounders("--partitions=16", "--durability=async")[0]
+	if runsPreviousRelease(t, node.Listen) {
+		t.Skip("release 0.8 sends all metadata in headers")
+	}
 	address := startNginx(t, `server {
 		listen 443;
 		location / { proxy_http_version 1.1; proxy_pass http://192.0.2.1:8701; }
