@@ -148,7 +148,7 @@ func (h *history) sendWrite(b int, write string) error {
 var (
 	keyPlaceholder = regexp.MustCompile(`@\w+`)
 	// unsuitableKey matches the errors of writes to a key that is missing or has another type.
-	unsuitableKey = regexp.MustCompile(`not_found|no such key|WRONGTYPE|(BUSY|NO)GROUP|integer|number`)
+	unsuitableKey = regexp.MustCompile(`not_found|no such key|WRONGTYPE|(BUSY|NO)GROUP|integer|number|delete --items`)
 )
 
 func (h *history) writeRandomly() {
