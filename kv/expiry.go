@@ -395,7 +395,7 @@ func (r Record) cutoffAt(now time.Time) (since HLC, overridden bool) {
 	if isPlain(&r) {
 		return 0, false
 	}
-	if !slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindEnd }) {
+	if !r.hasExpiry() {
 		return r.Notes.getCut(), false
 	}
 	return r.ExplicitOver(Instant(now.UnixMilli())), r.Overridden(now)

@@ -158,7 +158,7 @@ func (r Record) Merge(o Record) Record {
 		out = r.mergeCounters(o, out)
 	}
 	out.IDs, out.IDFloor = mergeIDs(r, o)
-	out = out.dropMergedRetries(r, o)
+	out = out.dropMergedRetries(r, o).keepLastExpiry(r, o, out)
 	if invariant.Enabled {
 		assertMerged(out, r, o)
 	}
