@@ -104,7 +104,7 @@ func (s *search) checkState(h *history, r replica) {
 		s.require(s.winners[v.stored] == v.shown, "the visible overwrite depends on which attempts have arrived", h, r)
 	}
 	for i := range included.all { // a majority may return r after this write was acknowledged
-		s.require(v.shown&h.listReplaced(i) == 0, "a replaced value returns under majorities", h, r)
+		s.require(v.shown&h.listReplaced(i)&^h.listUnconfirmed(i) == 0, "a replaced value returns under majorities", h, r)
 	}
 }
 
@@ -114,6 +114,21 @@ func (h *history) listReplaced(i int) set {
 		return w.after
 	}
 	return h.writes[i].context.shown &^ h.selectWrites("I") // a write may leave a counter that has grown since its read
+}
+
+// listUnconfirmed returns the retried writes that had no acknowledged retry when write i began, if an increment has forgotten their
+// IDs. Unlike an overwrite, it leaves the retry's value in place. The clients would have confirmed these writes: see kv/DESIGN.md.
+func (h *history) listUnconfirmed(i int) set {
+	var retries set
+	for a := range h.n {
+		if h.attempts[a].forgets && !h.kindOf(a).is("I") {
+			return 0
+		}
+		if h.hasForgot && h.attempts[a].pins {
+			retries |= 1 << a
+		}
+	}
+	return h.writesOf(retries &^ h.writes[i].mustRead)
 }
 
 // listDisplaced returns the writes that write i may replace or hide.
@@ -198,6 +213,9 @@ func (h *history) isRenewedInTime() bool {
 
 // checkCounter checks that increments add to a number that a majority had acknowledged before them.
 func (s *search) checkCounter(h *history, r replica, v view) {
+	if h.hasLostEvidence() { // a deleted value can return beside the counter that has followed it
+		return
+	}
 	values := h.selectWrites(valueKinds)
 	for i := range h.selectWrites("I").all {
 		if values&^h.listMajorityWrites(h.writes[i].after) != 0 {

@@ -279,7 +279,7 @@ func (c *searchCluster) buildResult(q read.Request, replies ...replica) read.Res
 			if items := r.listItems(0); len(q.ItemQuery.Counts) > 0 && items != 0 {
 				count := kv.Items{Records: 1}
 				for i := range items.all {
-					count.Last = max(count.Last, r.receipts[i].LatestStamp())
+					count.Last = max(count.Last, kv.ItemsOf(r.receipts[i], 0).Last)
 				}
 				reply.ItemResult.Counts = []message.ItemCount{{Items: count, Known: true}}
 			}
