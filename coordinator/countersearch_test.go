@@ -3,6 +3,7 @@ package coordinator
 import (
 	"fmt"
 	"maps"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -299,16 +300,17 @@ func setInitialCounts(w *world) (disks []map[kv.Slot]kv.Record) {
 	return disks
 }
 
-// searchCounterHistories checks every history of up to depth steps, shortest first. It returns how many it has checked.
-func searchCounterHistories(w *world, depth int) (count int) {
+// searchCounterHistories checks every history of up to depth steps, shortest first, and returns how many it has checked. It divides the
+// longest ones into parts, and checks only one part.
+func searchCounterHistories(w *world, depth, part, parts int) (count int) {
 	initial, steps, level := setInitialCounts(w), listCounterSteps(), [][]counterStep{nil}
 	for length := 1; length <= depth; length++ {
 		var next [][]counterStep
-		for _, prefix := range level {
+		for i, prefix := range level {
 			for _, last := range steps {
 				history := append(slices.Clip(prefix), last)
 				isRetry := func(s counterStep) bool { return strings.HasPrefix(s.name, "retry") }
-				if length == depth && !slices.ContainsFunc(history, isRetry) {
+				if length == depth && (i%parts != part || !slices.ContainsFunc(history, isRetry)) {
 					continue
 				}
 				if checkCounterHistory(beginCounterHistory(w, initial), history) {
@@ -341,9 +343,14 @@ func checkCounterHistory(h *counterHistory, history []counterStep) (hasChanged b
 }
 
 func TestEveryCounterHistory(t *testing.T) {
-	depth := 2
+	depth, parts := 2, 1
 	if trials.All() {
-		depth = 3
+		depth, parts = 3, min(4, runtime.GOMAXPROCS(0)) // together they need half an hour of CPU time
 	}
-	runWorld(t, 3, func(w *world) { t.Logf("%d histories", searchCounterHistories(w, depth)) })
+	for part := range parts {
+		t.Run(strconv.Itoa(part), func(t *testing.T) {
+			t.Parallel()
+			runWorld(t, 3, func(w *world) { t.Logf("%d histories", searchCounterHistories(w, depth, part, parts)) })
+		})
+	}
 }
