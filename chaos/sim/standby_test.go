@@ -480,7 +480,7 @@ func (r *standbyRun) auditPromoted(primary *linearRun) {
 func TestStandbyHistories(t *testing.T) {
 	trials.SkipUnlessSlow(t)
 	counts := make(map[string]int)
-	for i := range cmp.Or(*seedsFlag, runCount(8, 100)) {
+	for i := range cmp.Or(*seedsFlag, max(8, runCount(8, 100))) { // fewer histories include no pending write
 		seed := *fromFlag + i
 		cryptotest.SetGlobalRandom(t, seed) // for the IDs of the chains
 		synctest.Test(t, func(t *testing.T) {
