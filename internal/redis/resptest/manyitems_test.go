@@ -10,6 +10,7 @@ import (
 
 // Handlers process their arguments in parts. Here the last item repeats the first one, in a later part.
 func TestRepeatedItemInAnotherPart(t *testing.T) {
+	skipIfShort(t)
 	const items = command.ArgsPerPart + 1
 	list := func(pattern string) string {
 		var text strings.Builder
