@@ -124,8 +124,9 @@ func (r Record) Added(since HLC) (sum Number, ok bool) {
 	return sum, ok
 }
 
-// remainingTotal returns the sum of one actor's increments, stored in the sibling v, minus the increments that were removed.
-func (r Record) remainingTotal(v *Version) total {
+// netTotal returns the sum of one actor's increments, stored in the sibling v, minus the increments that were
+// removed or are duplicates.
+func (r Record) netTotal(v *Version) total {
 	t := totalOf(&v.Value)
 	if r.Notes == nil {
 		return t
@@ -133,15 +134,6 @@ func (r Record) remainingTotal(v *Version) total {
 	if i, ok := r.Notes.findBase(v.Dot.Actor); ok && r.Notes.Base[i].Dot.Counter > t.from {
 		b := r.Notes.Base[i]
 		t = total{from: b.Dot.Counter, count: t.count - b.Count, sum: t.sum.Minus(b.Sum)}
-	}
-	return t
-}
-
-// netTotal is [Record.remainingTotal] without the duplicates.
-func (r Record) netTotal(v *Version) total {
-	t := r.remainingTotal(v)
-	if r.Notes == nil {
-		return t
 	}
 	for _, void := range r.Notes.Void {
 		if d := void.Dot; len(void.Twins) == 0 && d.Actor == v.Dot.Actor && d.Counter > t.from && d.Counter <= v.Dot.Counter {

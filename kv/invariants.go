@@ -9,7 +9,7 @@ func assertMerged(out, a, b Record) {
 			invariant.Failf("a merge turns the clock %v and n=%d into %v and n=%d", in.Clock, in.NMax, out.Clock, out.NMax)
 		}
 		for _, v := range out.Live {
-			if in.Replaced(v.Dot) && !out.isKept(&v) && v.Value.Kind != KindEnd { // see [Record.keepLastExpiry]
+			if in.Replaced(v.Dot) && !out.isKept(&v) && v.Value.Kind != KindEnd { // see [Record.restoreExpiry]
 				invariant.Failf("a merge brings back the replaced sibling %v", v.Dot)
 			}
 		}

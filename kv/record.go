@@ -158,15 +158,15 @@ func (r Record) Merge(o Record) Record {
 		out = r.mergeCounters(o, out)
 	}
 	out.IDs, out.IDFloor = mergeIDs(r, o)
-	out = out.dropMergedRetries(r, o).keepLastExpiry(r, o, out)
+	out = out.dropMergedRetries(r, o).restoreExpiry(r, o)
 	if invariant.Enabled {
 		assertMerged(out, r, o)
 	}
 	return out
 }
 
-// Covers reports whether merging o into r would change nothing. It is false if o has dropped a value that a merge
-// has restored in r.
+// Covers reports whether merging o into r would change nothing. It is false if o has dropped a value or an expiry that a
+// merge has restored in r.
 func (r Record) Covers(o Record) bool {
 	if !r.Clock.Dominates(o.Clock) || r.NMax < o.NMax {
 		return false

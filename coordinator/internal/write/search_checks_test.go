@@ -91,7 +91,7 @@ func (s *search) checkState(h *history, r replica) {
 	isComplete := int(r.from) == 1<<h.n-1 // until then, the receipt of an increment may be on its way
 	s.require(v.doubled == 0 || (!isComplete && v.doubled&^h.selectWrites("I") == 0), "a write counts twice", h, r)
 	s.require(v.shown != 0 || h.selectWrites(removingKinds+expiringKinds) != 0, "a key that nobody has deleted is empty", h, r)
-	s.require(!s.renewsKey || v.shown == 0 || r.own.End() != 0, "a counter that was changed with a TTL has no expiry", h, r)
+	s.require(!s.renewsKey || v.shown&^h.listUnrenewed() == 0 || r.own.End() != 0, "a counter that was changed with a TTL has no expiry", h, r)
 	for i := range (v.shown & h.selectWrites("L")).all {
 		s.require(bits.OnesCount8(uint8(r.from&h.writes[i].attempts)) < 2, "a withdrawn lock returns", h, r)
 	}
@@ -114,6 +114,18 @@ func (h *history) listReplaced(i int) set {
 		return w.after
 	}
 	return h.writes[i].context.shown &^ h.selectWrites("I") // a write may leave a counter that has grown since its read
+}
+
+// listUnrenewed returns the writes that lose their expiry, because a renewal has replaced it, and a delete that has missed them has
+// removed another attempt at that renewal. See "Stranded attempts" in kv/DESIGN.md.
+func (h *history) listUnrenewed() (writes set) {
+	for d := range h.attemptsOf(h.selectWrites("D")).all {
+		seen := h.attempts[d].base.from
+		for voided := range (h.attemptsOf(h.writesOf(seen)&h.selectWrites("IS")) &^ seen).all {
+			writes |= h.writesOf(h.attempts[voided].base.from) &^ h.listMajorityWrites(h.writes[h.attempts[d].write].after)
+		}
+	}
+	return writes
 }
 
 // listUnconfirmed returns the retried writes that had no acknowledged retry when write i began, if an increment has forgotten their

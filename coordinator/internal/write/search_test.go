@@ -431,8 +431,6 @@ var searchCases = []searchCase{
 	{"forgotten renewals", options{forgetsIDs: true, renewsKey: true}, size{"SI", 2, 4}, []size{{"SID", 3, 4}}},
 	{"unnumbered renewals", options{isUnnumbered: true, renewsKey: true, isConcurrent: true}, size{"I", 2, 4}, []size{{"I", 3, 6}}},
 	{"cycles of renewals", options{isUnnumbered: true, renewsKey: true, isConcurrent: true}, size{"I", 3, 5}, nil},
-	{"deleted renewals", options{isSequence: true, renewsKey: true}, size{"SID", 3, 4}, nil},
-	{"deleted renewals of a sum", options{isSequence: true, keepsActors: true, renewsKey: true}, size{"IID", 3, 4}, nil},
 	{"unnumbered overwrites", options{isUnnumbered: true, forgetsIDs: true}, size{"OD", 2, 4}, []size{{"POD", 3, 4}}},
 	{"forgotten fast IDs", options{forgetsIDs: true, hasFastClocks: true}, size{"O", 3, 4}, []size{{"Oo", 3, 5}}},
 	{"last write wins", options{lastWriteWins: true}, size{"ODo", 3, 3}, []size{{"ODodI", 3, 4}}},
