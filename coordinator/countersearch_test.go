@@ -343,6 +343,7 @@ func checkCounterHistory(h *counterHistory, history []counterStep) (hasChanged b
 }
 
 func TestEveryCounterHistory(t *testing.T) {
+	t.Parallel()
 	depth, parts := 2, 1
 	if trials.All() {
 		depth, parts = 3, min(4, runtime.GOMAXPROCS(0)) // together they need half an hour of CPU time
