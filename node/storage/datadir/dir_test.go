@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -207,7 +208,7 @@ func TestHoldDir(t *testing.T) {
 	}
 	mustOpenDir(t, path, fixed(1))
 	_, _ = os.Stdout.WriteString("held\n")
-	select {} // block until the parent kills this process
+	<-time.After(time.Minute) // the parent kills this process; without a timer, the runtime would end it as deadlocked
 }
 
 func TestDirKnowsItsEngine(t *testing.T) {
