@@ -207,7 +207,7 @@ func (p *Page) recordAttempt(t *task, room *window) (pause time.Duration, repeat
 	if room.running -= t.load; t.Err == nil {
 		room.recordSuccess(t.load)
 	}
-	if t.IsLate || (!message.IsOverload(t.Err) && !wasOvertaken(t.Err)) {
+	if t.IsLate || !needsLessLoad(t.Err) {
 		return 0, false
 	}
 	t.overloads++
@@ -322,11 +322,12 @@ func isRefusal(err error) bool {
 	return ok && e.Outcome == kv.NotApplied
 }
 
-// wasOvertaken reports whether a write was delayed until its key group no longer remembered whether it had run. The other writes of a
-// page are enough to cause that, because [Writer.limitGroups] limits only how many run concurrently.
-func wasOvertaken(err error) bool {
+// needsLessLoad reports whether the other writes of a page are enough to cause err. Besides overloading a node, they can do that in
+// two ways. They can delay a write until its key group no longer remembers whether it has run, because [Writer.limitGroups] limits
+// only how many run concurrently. And each of them that times out can end the term of the key's home, or fail over to another one.
+func needsLessLoad(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
-	return ok && e.Code == kv.CodeWriteIDExpired
+	return ok && (message.IsOverload(e) || e.Code == kv.CodeWriteIDExpired || errors.Is(message.AttachCause(e), message.ErrRivalHomes))
 }
 
 // lacksReplicas reports whether a request has missed its quorum for a reason other than overload.

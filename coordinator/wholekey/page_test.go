@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
@@ -156,11 +157,12 @@ var (
 	errRefused   = &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied}
 	errTimedOut  = &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown}
 	errOvertaken = &kv.Error{Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown}
+	errDeposed   = &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: message.ErrRivalHomes.Error() + ": try again"}
 )
 
 func TestPageAdaptsToSlowNodes(t *testing.T) {
 	busyReplica := &kv.Error{Code: kv.CodeQuorumUnreached, Failed: []kv.Failure{{Node: "n2", Reason: "overloaded: try again later"}}}
-	for _, err := range []error{errRefused, errTimedOut, errOvertaken, busyReplica} {
+	for _, err := range []error{errRefused, errTimedOut, errOvertaken, errDeposed, busyReplica} {
 		for _, capacity := range []int{1, 20} {
 			synctest.Test(t, func(t *testing.T) {
 				w, nodes := Writer{Store: uniformStore{}, Throttle: new(Throttle)}, slowNodes{capacity: capacity, err: err}
@@ -191,6 +193,7 @@ func TestPageGivesUp(t *testing.T) {
 	}{
 		"nodes that refuse everything": {err: errRefused, failed: 500},
 		"nodes that are down":          {err: &kv.Error{Code: kv.CodeQuorumUnreached}, failed: 500},
+		"homes that stay rivals":       {err: errDeposed, failed: 500},
 		"unknown outcomes":             {err: errTimedOut, capacity: 20, onlyRefusals: true, failed: 480},
 		"overtaken writes":             {err: errOvertaken, capacity: 20, onlyRefusals: true, failed: 480},
 		"refusals":                     {err: errRefused, capacity: 20, onlyRefusals: true},
