@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -327,7 +328,10 @@ func isRefusal(err error) bool {
 // only how many run concurrently. And each of them that times out can end the term of the key's home, or fail over to another one.
 func needsLessLoad(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
-	return ok && (message.IsOverload(e) || e.Code == kv.CodeWriteIDExpired || errors.Is(message.AttachCause(e), message.ErrRivalHomes))
+	if ok && e.Code == kv.CodeNotReady { // [Write.Apply] may have put a subject in front of the cause
+		return strings.Contains(e.Message, message.ErrRivalHomes.Error())
+	}
+	return ok && (message.IsOverload(e) || e.Code == kv.CodeWriteIDExpired)
 }
 
 // lacksReplicas reports whether a request has missed its quorum for a reason other than overload.
