@@ -328,10 +328,12 @@ func isRefusal(err error) bool {
 // only how many run concurrently. And each of them that times out can end the term of the key's home, or fail over to another one.
 func needsLessLoad(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
-	if ok && e.Code == kv.CodeNotReady { // [Write.Apply] may have put a subject in front of the cause
-		return strings.Contains(e.Message, message.ErrRivalHomes.Error())
+	if !ok {
+		return false
 	}
-	return ok && (message.IsOverload(e) || e.Code == kv.CodeWriteIDExpired)
+	// [Write.Apply] may have put a subject in front of the cause.
+	isDeposed := (e.Code == kv.CodeNotReady || e.Code == kv.CodeQuorumUnreached) && strings.Contains(e.Message, message.ErrRivalHomes.Error())
+	return message.IsOverload(e) || e.Code == kv.CodeWriteIDExpired || isDeposed
 }
 
 // lacksReplicas reports whether a request has missed its quorum for a reason other than overload.

@@ -185,6 +185,22 @@ func TestPageAdaptsToSlowNodes(t *testing.T) {
 	}
 }
 
+func TestPageOutlastsRivalHomes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		attempts := 0
+		p := newPage("b", 0, func(context.Context, Target) (bool, error) {
+			if attempts++; attempts > maxAttempts {
+				return true, nil
+			}
+			return false, message.WithCause(message.ErrRivalHomes, &kv.Error{Code: kv.CodeQuorumUnreached})
+		})
+		p.Writes = p.Writes[:1]
+		if (Writer{Store: uniformStore{}}).WritePage(t.Context(), p); p.Writes[0].Err != nil {
+			t.Errorf("after %d attempts: %v", attempts, p.Writes[0].Err)
+		}
+	})
+}
+
 func TestPageGivesUp(t *testing.T) {
 	for name, c := range map[string]struct {
 		err              error
