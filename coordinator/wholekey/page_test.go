@@ -157,7 +157,7 @@ var (
 	errRefused   = &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied}
 	errTimedOut  = &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown}
 	errOvertaken = &kv.Error{Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown}
-	errDeposed   = &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: "line 7: " + message.ErrRivalHomes.Error() + ": try again"}
+	errDeposed   = &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: "line 7: " + message.ErrRivalHomes.Error()}
 )
 
 func TestPageAdaptsToSlowNodes(t *testing.T) {
